@@ -32,6 +32,7 @@ mod orchestrator;
 mod peers;
 mod publish;
 pub mod restore;
+mod scrub;
 mod security;
 mod startup;
 mod store;

@@ -29,8 +29,9 @@ use crate::{
 
 /// Member call kind of hash requests (see [`RaftNode::call_member`]).
 const CALL_HASH: u8 = 1;
-/// Timeout for one member's hash.
+/// Timeout for one member's hash, plus the time to read its store at the given rate.
 const HASH_TIMEOUT: Duration = Duration::from_secs(30);
+const HASH_BYTES_PER_S: u64 = 16 << 20;
 /// How long a member waits to reach a requested future revision.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for the startup check, during which peers may be down.
@@ -118,10 +119,12 @@ async fn fetch_peer_hashes(node: &RaftNode, revision: Revision) -> BTreeMap<Node
     let status = node.status();
     let others = status.members.into_keys().filter(|id| *id != status.node_id);
     let request = tripod_storage::codec::encode(&revision);
+    let limit = HASH_TIMEOUT
+        + Duration::from_secs(node.state().read().size_in_use_bytes() / HASH_BYTES_PER_S);
     let fetch = |id| {
         let request = &request;
         async move {
-            let response = node.call_member(id, CALL_HASH, request, HASH_TIMEOUT).await;
+            let response = node.call_member(id, CALL_HASH, request, limit).await;
             match response.map(|bytes| tripod_storage::codec::decode::<HashResponse>(&bytes)) {
                 Ok(Ok(HashResponse::Hash(hash))) => Some((id, hash)),
                 Ok(Ok(HashResponse::Unknown) | Err(_)) => None,

@@ -4,6 +4,7 @@
 use std::{fmt, pin::pin, time::Duration};
 
 use futures::future::OptionFuture;
+use tripod_raft::Failure;
 
 use super::{Dependencies, MEMBER_DIR, Member, StartError, dirs, supervisor::Supervisor};
 use crate::config::Config;
@@ -107,7 +108,7 @@ pub trait Host {
 }
 
 /// Runs a member until `stop` resolves. With `center_members`, the member is stopped whenever it is
-/// fenced, and started again in the next epoch. `config` must be completed and validated.
+/// fenced, and started again in the next epoch. So is any member whose store needs a repair. `config` must be completed and validated.
 ///
 /// # Errors
 /// Fails if the member cannot start or stops itself.
@@ -146,13 +147,16 @@ pub async fn run(
         let fenced = OptionFuture::from(supervisor.as_ref().map(Supervisor::fenced));
         let next = tokio::select! {
             error = serve => error,
-            failure = member.failed() => Err(StartError::Failed(failure)),
+            failure = member.failed() => match failure {
+                Failure::CorruptStore(_) => Ok(State::WaitingForRepair),
+                failure => Err(StartError::Failed(failure)),
+            },
             Some(epoch) = fenced => Ok(State::Fenced { epoch }),
             () = &mut stop => Ok(State::Stopped),
         };
-        if let Ok(fenced @ State::Fenced { .. }) = next {
-            state.send_replace(fenced.clone());
-            host.stopping(&fenced).await;
+        if let Ok(next @ (State::Fenced { .. } | State::WaitingForRepair)) = next {
+            state.send_replace(next.clone());
+            host.stopping(&next).await;
             member.abort().await;
             continue;
         }

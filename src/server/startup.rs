@@ -132,7 +132,7 @@ impl StartingMember {
             limits,
             dispatcher,
             leases.clone(),
-            engine,
+            engine.clone(),
             auth.clone(),
         );
         let site_policy = Arc::new(durability::SitePolicy::new(config, layout.clone()));
@@ -162,6 +162,7 @@ impl StartingMember {
                 tokio::task::spawn_local(leases.submitter().drive());
                 tokio::task::spawn_local(leases.run(task_client.with_default_durability()));
                 tokio::task::spawn_local(corruption::run(task_client.clone(), checks));
+                tokio::task::spawn_local(super::scrub::run(task_client.clone(), engine));
                 tokio::task::spawn_local(cluster_version::run(task_client.node().clone()));
                 tokio::task::spawn_local(auth.run());
                 tokio::task::spawn_local(task_v2.submitter().drive());

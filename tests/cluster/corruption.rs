@@ -223,6 +223,61 @@ async fn corrupt_store_is_repaired_from_peers() -> Result<()> {
     cluster.close()
 }
 
+/// Fills a store beyond what a start reads, and flips a bit in its oldest segment while `victim` is down.
+async fn corrupt_old_segment(cluster: &mut Cluster, victim: usize) -> Result<i64> {
+    let client = cluster.members[0].client();
+    for number in 0..90 {
+        client.put(format!("key{number}"), vec![b'x'; 1 << 20]).await?;
+    }
+    let revision = client.revision().await?;
+    cluster.wait_consistent(revision).await?;
+    cluster.members[victim].stop()?;
+    let store = cluster.members[victim].data_dir.join("member/store");
+    let digest =
+        files(&store)?.into_iter().find(|it| it.extension().is_some_and(|it| it == "digest"));
+    corrupt(
+        &digest.context("no segment has a digest")?.with_extension("wal"),
+        Corruption::Flip(500),
+    )?;
+    Ok(revision)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scrub_repairs_a_running_member_once_the_others_are_up() -> Result<()> {
+    let mut cluster = Cluster::start(Options::candidate(3)?).await?;
+    let revision = corrupt_old_segment(&mut cluster, 1).await?;
+    cluster.members[2].kill()?;
+    cluster.members[1].start()?;
+    let has_logged = async |cluster: &Cluster, text: &str| {
+        let check =
+            || async { cluster.members[1].log().contains(text).then_some(()).context("not yet") };
+        wait::eventually(text, START_TIMEOUT, check).await
+    };
+    has_logged(&cluster, "its repair waits for the other voters").await?;
+    cluster.members[1].wait_healthy(START_TIMEOUT).await?;
+    cluster.members[2].start()?;
+    has_logged(&cluster, "fetched snapshot from peer").await?;
+    cluster.members[1].wait_healthy(START_TIMEOUT).await?;
+    cluster.wait_consistent(revision).await?;
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scrub_of_a_single_member_raises_the_alarm() -> Result<()> {
+    let mut cluster = Cluster::start(Options::candidate(1)?).await?;
+    corrupt_old_segment(&mut cluster, 0).await?;
+    cluster.members[0].start()?;
+    let client = cluster.members[0].client();
+    wait::eventually("writes are rejected", START_TIMEOUT, || async {
+        let error = client.put("k", "v").await.err().context("a write has succeeded")?;
+        error.to_string().contains("corrupt").then_some(()).context(error)
+    })
+    .await?;
+    ensure!(cluster.members[0].log().contains(".wal at offset"));
+    cluster.suppress_logs();
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_log_is_recovered_only_from_a_quorum_of_the_others() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(3)?).await?;

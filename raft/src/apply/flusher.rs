@@ -21,7 +21,7 @@ use tokio::{
 use tripod_allocator::{IdleTracker, release_memory};
 use tripod_storage::{
     Revision,
-    apply::{LastApplied, StateMachine},
+    apply::{ColdBlocks, LastApplied, StateMachine},
     engine::Engine,
 };
 
@@ -271,10 +271,10 @@ impl Shared {
         let mut last_sync = Instant::now();
         let mut unsynced = 0;
         let mut idle = IdleTracker::default();
-        let (mut more_to_prune, mut more_to_remove) = (false, false);
+        let (mut more_to_prune, mut more_to_remove, mut more_to_warm) = (false, false, true);
         let mut compacted = self.state.read().pruned_revision();
         loop {
-            let (syncs, stop) = self.wait(more_to_prune || more_to_remove);
+            let (syncs, stop) = self.wait(more_to_prune || more_to_remove || more_to_warm);
             if self.fatal.has_failed() || self.abandoned.load(Ordering::SeqCst) {
                 return Ok(());
             }
@@ -316,11 +316,21 @@ impl Shared {
                 tracing::info!(compact_revision = pruned, "finished scheduled compaction");
             }
             more_to_remove = self.state.read().pending_maintenance() > 0;
+            more_to_warm = self.warm();
             drop(busy);
             if idle.should_release(written >= BUSY_BYTES || more_to_prune) {
                 release_memory();
             }
         }
+    }
+
+    /// Reads some of the values that the start has skipped. Returns false once that is done.
+    fn warm(&self) -> bool {
+        let blocks = self.state.read().cold_blocks().unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to fill the cache of values");
+            Some(ColdBlocks::default())
+        });
+        blocks.map(|blocks| self.state.write().warm(&blocks)).is_some()
     }
 
     /// Waits for a request or the interval.
