@@ -29,7 +29,10 @@ use crate::{
     heartbeats,
     idle::release_idle_memory,
     lifecycle::{Bootstrap, Job, Raft, StopMode},
-    log::log_store::{DurableIndex, LogStore},
+    log::{
+        log_store::{DurableIndex, LogStore},
+        retention,
+    },
     members::{self, Members},
     peer::{
         addresses::Addresses, link::Dialer, network::Network, probe, server::PeerServer,
@@ -100,8 +103,6 @@ pub(crate) fn start(
     transport: Arc<dyn PeerTransport>,
     fatal: Fatal,
 ) -> Result<Started, Error> {
-    // Open this first: a partial snapshot from an earlier run may occupy disk space that the log
-    // needs.
     let snapshots = SnapshotDir::open(config)?;
     let durable = DurableIndex::default();
     let log = LogStore::open(config, durable.clone(), fatal.clone());
@@ -303,10 +304,18 @@ async fn consensus(inputs: ThreadInputs, ready: &std::sync::mpsc::Sender<Result<
         &shared,
         &log,
         &network,
-        snapshots,
+        snapshots.clone(),
         &state,
         &fatal,
     );
+    let segment_bytes = config.wal_segment_bytes;
+    tokio::spawn(retention::run(
+        raft.clone(),
+        log.clone(),
+        state,
+        snapshots.clone(),
+        segment_bytes,
+    ));
     tokio::spawn(initialize(config.clone(), bootstrap, raft.clone()));
     let running = Running { raft: raft.clone(), routes, server, members };
     if ready.send(Ok(running)).is_err() {
@@ -325,6 +334,10 @@ async fn consensus(inputs: ThreadInputs, ready: &std::sync::mpsc::Sender<Result<
         }
     };
     tracing::info!(node_id = config.node_id, ?mode, "stopping member");
+    if fatal.has_failed() {
+        // The disk may be full.
+        snapshots.discard();
+    }
     if mode == StopMode::Kill {
         return;
     }

@@ -4,4 +4,5 @@ pub(crate) mod landmarks;
 pub(crate) mod log_store;
 pub(crate) mod record;
 pub(crate) mod restored;
+pub(crate) mod retention;
 pub(crate) mod stopped;

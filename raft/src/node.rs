@@ -28,6 +28,7 @@ pub use topology::SiteLoss;
 use crate::{
     Config, Error,
     apply::flusher::Flusher,
+    apply::snapshot::SnapshotDir,
     consensus::{self, Started},
     error::{MemberError, ProposeError, ReadError},
     fatal::{Fatal, FatalHook},
@@ -117,7 +118,16 @@ impl RaftNode {
             jobs,
             stop,
             thread,
-        } = consensus::start(&config, bootstrap, engine, transport, fatal.clone())?;
+        } = consensus::start(&config, bootstrap, engine, transport, fatal.clone()).inspect_err(
+            |error| {
+                // The disk may be full.
+                if let (Error::Io { .. } | Error::Storage(_), Ok(dir)) =
+                    (error, SnapshotDir::open(&config))
+                {
+                    dir.discard();
+                }
+            },
+        )?;
         let submitter = Submitter::new(shared.queues.clone(), config.request_timeout());
         let driver = submitter.drive();
         let job: Job = Box::new(move || Box::pin(driver));

@@ -9,6 +9,7 @@
 //! | 2 | version negotiation; promotion and failback |
 //! | 3 | [`Command::OverQuota`]; a size limit for users and roles; the `BACKUP` alarm; encrypted Secrets; rotation of the Kubernetes keys |
 //! | 4 | [`Command::SetQuota`], [`Command::OverReserve`] |
+//! | 5 | resumable and compressed [snapshots](crate::snapshot) |
 
 use crate::command::{AlarmKind, Command};
 
@@ -18,7 +19,9 @@ pub type FormatVersion = u16;
 /// The version of a cluster that has never raised it.
 pub const FORMAT_VERSION_MIN: FormatVersion = 1;
 /// The highest version that this build supports.
-pub const FORMAT_VERSION_MAX: FormatVersion = 4;
+pub const FORMAT_VERSION_MAX: FormatVersion = 5;
+/// The version from which a snapshot transfer can be resumed and compressed.
+pub const RESUME_VERSION: FormatVersion = 5;
 /// The version from which the leader enforces the quota, and users and roles have a size limit.
 pub(crate) const LIMITS_VERSION: FormatVersion = 3;
 

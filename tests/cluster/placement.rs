@@ -145,7 +145,7 @@ async fn prefers_snapshot_from_same_center() -> Result<()> {
     cluster.start_stopped().await?;
     cluster.wait_consistent(client.revision().await?).await?;
     let (source_log, target_log) = (cluster.members[2].log(), cluster.members[3].log());
-    ensure!(target_log.contains("fetched snapshot from a member in this center"), "{target_log}");
+    ensure!(target_log.contains("fetched snapshot from a nearby member"), "{target_log}");
     ensure!(source_log.contains("serving snapshot to peer"), "{source_log}");
     // Replication resumes after the snapshot.
     client.put("after", "y").await?;

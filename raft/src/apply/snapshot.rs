@@ -5,38 +5,53 @@
 //! rename is the commit point: the file is imported into a new engine that replaces the old one,
 //! and a restart that finds the file repeats the import. A crash therefore leaves either the old
 //! state or the new one.
+//!
+//! The file of an interrupted transfer stays, even across a restart, and a later snapshot from any
+//! member continues it.
 
 use std::{
-    io::{self, BufReader, BufWriter, Read, Write},
+    io::{self, BufReader, Read},
     ops::Bound,
     sync::Arc,
+    time::Duration,
 };
 
 use bytes::Bytes;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tripod_storage::{
     Error,
     apply::{LastApplied, StateMachine},
-    disk::{Disk, FileCursor},
+    disk::{Disk, DiskFile, FileCursor},
     engine::{Engine, WriteBatch},
-    snapshot::{CHUNK_BYTES_MAX, Export, Header, Importer},
+    snapshot::{self, CHUNK_BYTES_MAX, Export, Header, Importer, Progress},
 };
 
 use crate::{
-    apply::transfers::{Transfer, Transfers},
+    apply::{
+        applied::AppliedState,
+        transfers::{Transfer, Transfers},
+    },
     config::Config,
+    log::landmarks::Landmarks,
     platform::{open_disk, run_blocking},
-    types::{SnapshotMeta, Vote},
+    types::{NodeId, SnapshotMeta, Vote},
 };
 
 /// Name of the snapshot directory inside the data directory.
 const DIR: &str = "snap";
-/// A partially received snapshot. Discarded on restart.
+/// A partially received snapshot.
 const PART_FILE: &str = "incoming.part";
 /// A complete snapshot that will be installed.
 const INSTALL_FILE: &str = "install.snap";
+
+/// How long a partially received snapshot is kept without a transfer.
+const PART_TIME: Duration = Duration::from_secs(600);
+/// Length of the prefix of each chunk in a file.
+const LENGTH_BYTES: u64 = 4;
+/// A transfer that ends within this many chunks is not worth resuming.
+const RESUME_CHUNKS_MIN: u64 = 3;
 
 /// First message of a transfer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -56,6 +71,8 @@ pub(crate) enum Reply {
     HigherVote(Vote),
     /// The receiver rejected the transfer. The sender may retry.
     Rejected(String),
+    /// Replaces the first `Continue` from format version 5. Holds what the receiver already has.
+    Resume(Option<Progress>),
 }
 
 /// A member's snapshot directory.
@@ -63,6 +80,39 @@ pub(crate) enum Reply {
 pub(crate) struct SnapshotDir {
     disk: Arc<dyn Disk>,
     pub(crate) transfers: Transfers,
+    part: Arc<Mutex<PartState>>,
+}
+
+/// The state of [`PART_FILE`].
+#[derive(Debug)]
+struct PartState {
+    /// Since when the file, if any, has been unused. `None` while it is in use, or known not to exist.
+    idle_since: Option<Instant>,
+    /// Saves verifying the file again.
+    parked: Option<Part>,
+}
+
+/// The verified contents of [`PART_FILE`].
+#[derive(Debug)]
+struct Part {
+    file: Arc<dyn DiskFile>,
+    len: u64,
+    /// Verifies each chunk by importing it into a [`NullEngine`].
+    verifier: Importer,
+}
+
+/// Marks [`PART_FILE`] as in use, and parks it when dropped.
+#[derive(Debug)]
+struct PartGuard {
+    dir: SnapshotDir,
+    part: Option<Part>,
+}
+
+impl Drop for PartGuard {
+    fn drop(&mut self) {
+        *self.dir.part.lock() =
+            PartState { idle_since: Some(Instant::now()), parked: self.part.take() };
+    }
 }
 
 fn io_error(action: impl Into<String>) -> impl FnOnce(io::Error) -> Error {
@@ -75,12 +125,31 @@ fn corrupt(detail: &str) -> Error {
 }
 
 impl SnapshotDir {
-    /// Creates the directory if necessary and removes any partial snapshot.
+    /// Creates the directory if necessary.
     pub(crate) fn open(config: &Config) -> Result<Self, Error> {
         let disk = open_disk(&*config.platform, &config.data_dir.join(DIR))?;
-        let dir = Self { disk, transfers: Transfers::default() };
-        dir.remove(PART_FILE)?;
-        Ok(dir)
+        let part = PartState { idle_since: Some(Instant::now()), parked: None };
+        Ok(Self { disk, transfers: Transfers::default(), part: Arc::new(Mutex::new(part)) })
+    }
+
+    /// Frees the space of a partially received snapshot, unless a transfer is using it.
+    pub(crate) fn discard(&self) {
+        let mut part = self.part.lock();
+        if part.idle_since.take().is_some() {
+            part.parked = None;
+            if let Err(error) = self.remove(PART_FILE) {
+                tracing::warn!(%error, "failed to discard a partially received snapshot");
+            }
+        }
+    }
+
+    /// Gives up the transfers that were interrupted long ago.
+    pub(crate) async fn expire(&self) {
+        self.transfers.expire(Instant::now());
+        if self.part.lock().idle_since.is_some_and(|since| since.elapsed() >= PART_TIME) {
+            let dir = self.clone();
+            let _ = self.run_blocking(move || dir.discard()).await;
+        }
     }
 
     /// Runs blocking work off the calling thread.
@@ -137,13 +206,36 @@ impl SnapshotDir {
         self.sync()
     }
 
-    /// Starts receiving a snapshot. The caller must ensure that only one is received at a time.
+    /// Starts or continues receiving a snapshot. The caller must ensure that only one is received at a
+    /// time. After a restart, this reads what was received before.
     pub(crate) fn receive(&self) -> Result<Incoming, Error> {
+        let unused = PartState { idle_since: None, parked: None };
+        let parked = std::mem::replace(&mut *self.part.lock(), unused).parked;
+        let guard = PartGuard { dir: self.clone(), part: parked.or_else(|| self.recover_part()) };
+        Ok(Incoming { guard, has_header: false, parts: Vec::new() })
+    }
+
+    /// Returns the valid beginning of [`PART_FILE`].
+    fn recover_part(&self) -> Option<Part> {
+        let file = self.disk.open(PART_FILE).ok()?;
+        let mut reader = BufReader::with_capacity(256 << 10, FileCursor::new(file.clone()));
+        let mut part = Part { file, len: 0, verifier: Importer::new(Arc::new(NullEngine)).ok()? };
+        let mut progress = None;
+        while let Ok(Some(chunk)) = read_chunk(&mut reader)
+            && part.verifier.add_chunk(&chunk).is_ok()
+        {
+            part.len += LENGTH_BYTES + chunk.len() as u64;
+            progress = part.verifier.progress();
+        }
+        // A chunk that fails halfway would leave a gap.
+        progress.filter(|it| Some(it) == part.verifier.progress().as_ref())?;
+        part.file.set_len(part.len).and_then(|()| part.file.sync()).ok().map(|()| part)
+    }
+
+    fn create_part(&self) -> Result<Part, Error> {
         self.remove(PART_FILE)?;
         let file = self.disk.create(PART_FILE).map_err(self.io_error("create", PART_FILE))?;
-        let verifier = Importer::new(Arc::new(NullEngine))?;
-        let file = BufWriter::new(FileCursor::new(file));
-        Ok(Incoming { dir: self.clone(), file, verifier, parts: Vec::new() })
+        Ok(Part { file, len: 0, verifier: Importer::new(Arc::new(NullEngine))? })
     }
 }
 
@@ -184,13 +276,49 @@ pub(crate) struct Outgoing {
     dir: SnapshotDir,
     export: Export,
     state: Arc<RwLock<StateMachine>>,
+    /// The number of chunks so far, while an interruption could be resumed.
+    resumable_chunks: Option<u64>,
+    is_compressed: bool,
+}
+
+impl Drop for Outgoing {
+    fn drop(&mut self) {
+        if self.resumable_chunks >= Some(RESUME_CHUNKS_MIN) {
+            self.dir.transfers.interrupt(self.export.pin(), Instant::now());
+        }
+    }
 }
 
 impl Outgoing {
     /// Starts an export of the current state.
     pub(crate) fn new(dir: SnapshotDir, state: Arc<RwLock<StateMachine>>) -> Self {
         let export = state.write().export();
-        Self { dir, export, state }
+        Self { dir, export, state, resumable_chunks: None, is_compressed: false }
+    }
+
+    /// Returns the approximate size of the snapshot.
+    pub(crate) fn store_bytes(&self) -> u64 {
+        self.state.read().size_in_use_bytes()
+    }
+
+    /// Uses format version 5. Omits what member `to` has according to `progress`, if that belongs to
+    /// the history with these `landmarks`.
+    pub(crate) fn resume(
+        &mut self,
+        to: NodeId,
+        progress: Option<&Progress>,
+        landmarks: &Landmarks,
+        is_compressed: bool,
+    ) {
+        let progress = progress.filter(|progress| {
+            let applied = AppliedState::from_last_applied(Some(&progress.last_applied()));
+            let log_id = applied.ok().and_then(|applied| applied.log_id);
+            log_id.is_some_and(|it| landmarks.lack(it, &Landmarks::default()) == Some(false))
+        });
+        if self.export.resume(&self.state.read(), progress) {
+            tracing::info!(to, "resuming an interrupted snapshot transfer");
+        }
+        (self.resumable_chunks, self.is_compressed) = (Some(0), is_compressed);
     }
 
     /// Retains the log for the receiver. One that is down must not keep it from being purged.
@@ -205,7 +333,10 @@ impl Outgoing {
         if !self.export.belongs_to(&state) {
             return Err(ExportError::Replaced);
         }
-        Ok(self.export.next_chunk(&state)?)
+        let chunk = self.export.next_chunk(&state)?;
+        drop(state);
+        self.resumable_chunks = self.resumable_chunks.filter(|_| chunk.is_some()).map(|it| it + 1);
+        Ok(if self.is_compressed { chunk.map(snapshot::compress) } else { chunk })
     }
 
     /// Runs [`Outgoing::next_chunk`] off the calling thread and returns `self` with the chunk.
@@ -228,21 +359,21 @@ impl std::fmt::Debug for Outgoing {
     }
 }
 
-/// A snapshot that is being received. It is discarded if dropped before [`Incoming::complete`].
+/// A snapshot that is being received. If it is dropped before [`Incoming::complete`], the next one can
+/// continue it.
 #[derive(Debug)]
 pub(crate) struct Incoming {
-    dir: SnapshotDir,
-    file: BufWriter<FileCursor>,
-    /// Verifies each chunk by importing it into a [`NullEngine`].
-    verifier: Importer,
+    guard: PartGuard,
+    /// Whether this transfer's first chunk has arrived.
+    has_header: bool,
     /// The leading parts of the next chunk.
     parts: Vec<u8>,
 }
 
 impl Incoming {
-    /// Returns the header, once the first chunk is complete.
-    pub(crate) fn header(&self) -> Option<&Header> {
-        self.verifier.header()
+    /// Returns what the sender may omit.
+    pub(crate) fn progress(&self) -> Option<Progress> {
+        self.guard.part.as_ref()?.verifier.progress()
     }
 
     /// Buffers a leading part of the next chunk.
@@ -263,39 +394,47 @@ impl Incoming {
             parts.extend_from_slice(rest);
             &parts[..]
         };
-        self.verifier.add_chunk(chunk)?;
-        let len = u32::try_from(chunk.len()).map_err(|_| corrupt("a chunk is too long"))?;
-        self.file
-            .write_all(&len.to_le_bytes())
-            .and_then(|()| self.file.write_all(chunk))
-            .map_err(io_error("write the received snapshot"))
+        let starts_over =
+            !std::mem::replace(&mut self.has_header, true) && !snapshot::is_continuation(chunk);
+        let PartGuard { dir, part } = &mut self.guard;
+        let mut append = || {
+            let mut part =
+                part.take().filter(|_| !starts_over).map_or_else(|| dir.create_part(), Ok)?;
+            part.verifier.add_chunk(chunk)?;
+            let len = u32::try_from(chunk.len()).map_err(|_| corrupt("a chunk is too long"))?;
+            let written = part.file.write_at(&len.to_le_bytes(), part.len);
+            let written = written.and_then(|()| part.file.write_at(chunk, part.len + LENGTH_BYTES));
+            written.map_err(io_error("write the received snapshot"))?;
+            Ok(Part { len: part.len + LENGTH_BYTES + u64::from(len), ..part })
+        };
+        // The disk may be full.
+        *part = Some(append().or_else(|error| dir.remove(PART_FILE).and(Err(error)))?);
+        Ok(())
     }
 
     /// Verifies that the snapshot is complete, syncs it and returns its header.
-    pub(crate) fn complete(self) -> Result<(Received, Header), Error> {
-        let header = self.verifier.finish()?;
-        let file = self
-            .file
-            .into_inner()
-            .map_err(|error| io_error("write the received snapshot")(error.into_error()))?;
-        file.file().sync().map_err(io_error("sync the received snapshot"))?;
-        Ok((Received { dir: self.dir }, header))
+    pub(crate) fn complete(mut self) -> Result<(Received, Header), Error> {
+        let part = self.guard.part.take().filter(|_| self.has_header);
+        let Part { file, verifier, .. } = part.ok_or_else(|| corrupt("it is empty"))?;
+        let header = verifier.finish()?;
+        // After a failure, the page cache has data that the disk may never get.
+        let synced = file.sync().map_err(io_error("sync the received snapshot"));
+        synced.or_else(|error| self.guard.dir.remove(PART_FILE).and(Err(error)))?;
+        Ok((Received(Box::new(self.guard)), header))
     }
 }
 
 /// A complete, verified snapshot that is not committed yet.
 #[derive(Debug)]
-pub(crate) struct Received {
-    dir: SnapshotDir,
-}
+pub(crate) struct Received(Box<PartGuard>);
 
 impl Received {
     /// Commits the snapshot, so that it is installed even after a crash.
     pub(crate) fn commit(self) -> Result<SnapshotDir, Error> {
-        let renamed = self.dir.disk.rename(PART_FILE, INSTALL_FILE);
-        renamed.map_err(self.dir.io_error("rename", PART_FILE))?;
-        self.dir.sync()?;
-        Ok(self.dir)
+        let dir = &self.0.dir;
+        dir.disk.rename(PART_FILE, INSTALL_FILE).map_err(dir.io_error("rename", PART_FILE))?;
+        dir.sync()?;
+        Ok(dir.clone())
     }
 }
 

@@ -1,17 +1,22 @@
 //! Tracks outgoing snapshot transfers so that log purging waits for them.
 //!
 //! The receiver needs the entries that follow its snapshot. If they were purged during the
-//! transfer, it would need another snapshot and might never catch up under load.
+//! transfer, it would need another snapshot and might never catch up under load. An interrupted
+//! transfer also holds its history for a while, so that it can be resumed.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tripod_storage::{Revision, apply::Pin};
 
 /// Minimum time allowed for catching up after a transfer.
 const CATCH_UP_MIN: Duration = Duration::from_secs(5);
 /// Maximum time for which transfers can delay a purge, including back-to-back ones.
 pub(crate) const RETENTION_MAX: Duration = Duration::from_secs(30 * 60);
+
+/// How long an interrupted transfer delays pruning.
+const RESUME_TIME: Duration = Duration::from_secs(120);
 
 /// The outgoing snapshot transfers. Clones share the same state.
 #[derive(Clone, Debug, Default)]
@@ -25,6 +30,8 @@ struct State {
     running: Vec<Instant>,
     /// End of the catch-up period of completed transfers.
     retain_until: Option<Instant>,
+    /// The pins of interrupted transfers, with the times of their first and last interruption.
+    interrupted: BTreeMap<Revision, (Pin, Instant, Instant)>,
 }
 
 /// Guard for a transfer to a peer that responds.
@@ -38,6 +45,18 @@ impl Transfers {
     pub(crate) fn start(&self, started: Instant) -> Transfer {
         self.state.lock().running.push(started);
         Transfer { transfers: self.clone(), started }
+    }
+
+    /// Keeps the `pin` of an interrupted transfer.
+    pub(crate) fn interrupt(&self, pin: Pin, now: Instant) {
+        self.state.lock().interrupted.entry(pin.revision()).or_insert((pin, now, now)).2 = now;
+    }
+
+    /// Releases the pins of transfers that were not resumed, or that keep being interrupted.
+    pub(crate) fn expire(&self, now: Instant) {
+        let interrupted = &mut self.state.lock().interrupted;
+        interrupted
+            .retain(|_, (_, first, last)| now < (*last + RESUME_TIME).min(*first + RETENTION_MAX));
     }
 
     /// Returns whether the log must be retained for a transfer.

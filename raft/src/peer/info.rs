@@ -50,15 +50,18 @@ pub struct ClusterMember {
     pub is_learner: bool,
 }
 
-/// Performs the client side of the peer handshake.
-pub(crate) async fn handshake(stream: &mut Box<dyn PeerStream>, hello: &Hello) -> io::Result<()> {
+/// Performs the client side of the peer handshake, and returns the peer's versions.
+pub(crate) async fn handshake(
+    stream: &mut Box<dyn PeerStream>,
+    hello: &Hello,
+) -> io::Result<VersionRange> {
     stream.write_all(&hello.encode()).await?;
     stream.flush().await?;
     let mut welcome = [0; WELCOME_BYTES];
     stream.read_exact(&mut welcome).await.map_err(explain_eof)?;
     let welcome = Welcome::decode(&welcome)?;
     if welcome.status == Status::Accepted {
-        Ok(())
+        Ok(welcome.versions)
     } else {
         Err(wire::rejection_error(hello, &welcome))
     }

@@ -137,11 +137,10 @@ impl Dialer {
         }
     }
 
-    /// Connects to `target` once and returns the frames that it sends.
-    pub(crate) async fn open_stream(&self, target: NodeId, lane: Lane) -> io::Result<Frames> {
-        let address = self.addresses.get(target);
-        let address = address.ok_or_else(|| io::Error::other("not a cluster member"))?;
-        Ok(self.connect(target, &address.urls, lane).await?.0)
+    /// Returns whether the last handshake with `id` allows resumable snapshots.
+    pub(crate) fn can_resume(&self, id: NodeId) -> bool {
+        let version = self.counters.peers.get(id).format_version_max().unwrap_or_default();
+        version.min(self.versions.range().max) >= tripod_storage::version::RESUME_VERSION
     }
 
     /// Connects to `target` and performs the handshake.
@@ -201,20 +200,6 @@ impl ExclusiveLink {
     pub(crate) fn new(dialer: Dialer, target: NodeId, lane: Lane) -> Self {
         let backoff = Backoff::default();
         Self { dialer, target, lane, connection: None, next_id: 0, backoff }
-    }
-
-    /// Sends the frame that `encode` builds for a request ID and waits for the response.
-    pub(crate) async fn request(
-        &mut self,
-        encode: impl FnOnce(u64) -> Result<BytesMut, Malformed>,
-        deadline: Instant,
-    ) -> Result<Bytes, LinkError> {
-        let mut pipeline = self.pipeline();
-        pipeline.send(encode, deadline).await?;
-        match timeout_at(deadline, pipeline.recv()).await {
-            Ok(response) => response,
-            Err(_) => Err(pipeline.abort("deadline exceeded")),
-        }
     }
 
     /// Returns a handle for pipelined requests, whose responses arrive in order.

@@ -1,18 +1,15 @@
 //! openraft's network traits. Assigns each RPC a lane and a deadline.
 
-use std::{
-    collections::BTreeMap,
-    io,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+mod snapshots;
+
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{Stream, future::BoxFuture};
 use openraft::{
-    RaftNetworkFactory, RaftNetworkV2, StorageError,
+    RaftNetworkFactory, RaftNetworkV2,
     alias::SnapshotOf,
-    errors::{ErrorSource, NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
+    errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
     network::{RPCOption, stream_append_sequential},
     raft::{
         AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
@@ -25,10 +22,7 @@ use tokio::time::Instant;
 use tripod_storage::codec;
 
 use crate::{
-    apply::{
-        snapshot::{ExportError, Outgoing, Reply, SnapshotBegin},
-        state_machine::SnapshotData,
-    },
+    apply::{snapshot::SnapshotBegin, state_machine::SnapshotData},
     log::log_store::LogStore,
     peer::{
         addresses::Addresses,
@@ -36,7 +30,7 @@ use crate::{
         info::ClusterInfo,
         link::{Dialer, ExclusiveLink, SharedLink, malformed},
         transport::Lane,
-        wire::{self, AppendRequest, kind, transfer_time},
+        wire::{self, AppendRequest, kind},
     },
     types::{NodeId, Peer, TypeConfig, Vote},
 };
@@ -52,15 +46,13 @@ pub(crate) struct Network {
     /// Timeout for a non-empty AppendEntries request, which includes the follower's fsync.
     append_timeout: Duration,
     log: LogStore,
+    /// Held for a site while one of its members gets a snapshot.
+    sites: Arc<Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>>,
 }
-
-/// Timeouts for sending one snapshot chunk and for installing the snapshot.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
-const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Network {
     pub(crate) fn new(dialer: Dialer, append_timeout: Duration, log: LogStore) -> Self {
-        Self { dialer, shared: Arc::default(), append_timeout, log }
+        Self { dialer, shared: Arc::default(), append_timeout, log, sites: Arc::default() }
     }
 
     pub(crate) fn dialer(&self) -> &Dialer {
@@ -94,7 +86,8 @@ impl Network {
         // Used only until the membership is published.
         self.dialer.addresses.insert_if_absent(target, peer);
         let exclusive = ExclusiveLink::new(self.dialer.clone(), target, lane);
-        Client { network: self.clone(), target, purpose, exclusive, pending_heartbeat: None }
+        let site = peer.site.clone();
+        Client { network: self.clone(), target, site, purpose, exclusive, pending_heartbeat: None }
     }
 }
 
@@ -125,6 +118,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 pub(crate) struct Client {
     network: Network,
     target: NodeId,
+    site: String,
     purpose: Purpose,
     exclusive: ExclusiveLink,
     /// The last heartbeat, until its response arrives.
@@ -156,88 +150,6 @@ impl Client {
             .await?;
         codec::decode(&reply).map_err(|error| malformed(&error))
     }
-}
-
-impl Client {
-    /// Sends a snapshot, waiting for each chunk to be acknowledged.
-    async fn send_snapshot(
-        &mut self,
-        begin: SnapshotBegin,
-        mut outgoing: Box<Outgoing>,
-    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let header = codec::encode(&begin);
-        // The receiver may fetch the snapshot from a closer peer before it responds, and needs the
-        // entries that follow it in that case too.
-        let is_reachable = self.network.dialer.counters.peers.get(self.target).is_reachable();
-        let transfer = is_reachable.then(|| outgoing.start_transfer());
-        let response =
-            self.send_snapshot_message(kind::SNAPSHOT_BEGIN, &header, INSTALL_TIMEOUT).await?;
-        let transfer = transfer.unwrap_or_else(|| outgoing.start_transfer());
-        if let Some(done) = response {
-            transfer.complete(Instant::now());
-            return Ok(done);
-        }
-        tracing::info!(target = self.target, log_id = ?begin.meta.last_log_id, "sending snapshot");
-        loop {
-            let (remaining, chunk) = outgoing.next().await.map_err(export_error)?;
-            outgoing = remaining;
-            let Some(chunk) = chunk else { break };
-            for (kind, body) in wire::chunk_frames(&chunk) {
-                if let Some(done) = self.send_snapshot_message(kind, body, CHUNK_TIMEOUT).await? {
-                    return Ok(done);
-                }
-            }
-        }
-        drop(outgoing);
-        let landmarks = codec::encode(&self.network.log.landmarks());
-        let end =
-            self.send_snapshot_message(kind::SNAPSHOT_END, &landmarks, INSTALL_TIMEOUT).await?;
-        let done = end.ok_or_else(|| network_error("unexpected response to end of snapshot"))?;
-        transfer.complete(Instant::now());
-        let counters = &self.network.dialer.counters;
-        counters.snapshots_sent.fetch_add(1, Ordering::Relaxed);
-        tracing::info!(target = self.target, "sent database snapshot");
-        Ok(done)
-    }
-
-    /// Sends one snapshot message. Returns `Some` once the transfer has finished.
-    async fn send_snapshot_message(
-        &mut self,
-        kind: u8,
-        body: &[u8],
-        timeout: Duration,
-    ) -> Result<Option<SnapshotResponse<TypeConfig>>, StreamingError<TypeConfig>> {
-        let encode = |id| wire::encode_frame(kind, id, &[body]);
-        let reply = self
-            .exclusive
-            .request(encode, Instant::now() + timeout + transfer_time(body.len()))
-            .await;
-        let reply = reply.map_err(RPCError::<TypeConfig>::from)?;
-        match codec::decode(&reply) {
-            Ok(Reply::Continue) => Ok(None),
-            Ok(Reply::Done(vote) | Reply::HigherVote(vote)) => {
-                Ok(Some(SnapshotResponse::new(vote)))
-            }
-            Ok(Reply::Rejected(reason)) => {
-                // `Unreachable` makes openraft back off before it retries.
-                Err(StreamingError::Unreachable(Unreachable::from_string(reason)))
-            }
-            Err(error) => Err(network_error(&error.to_string())),
-        }
-    }
-}
-
-fn network_error(message: &str) -> StreamingError<TypeConfig> {
-    StreamingError::Network(NetworkError::from_string(message))
-}
-
-fn export_error(error: ExportError) -> StreamingError<TypeConfig> {
-    if matches!(error, ExportError::Replaced) {
-        return network_error(&error.to_string());
-    }
-    // Failed to read the local state. openraft stops the member.
-    let source = openraft::impls::BoxedErrorSource::from_error(&error);
-    StreamingError::StorageError(StorageError::read_snapshot(None, source))
 }
 
 impl RaftNetworkV2<TypeConfig> for Client {
@@ -353,7 +265,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let begin = SnapshotBegin { vote, meta: snapshot.meta };
         tokio::select! {
             sent = self.send_snapshot(begin, export) => {
-                Ok(SnapshotResponse::new(adopted_vote(vote, sent?.vote, self.target)))
+                Ok(SnapshotResponse::new(adopted_vote(vote, sent?, self.target)))
             }
             closed = cancel => Err(StreamingError::Closed(closed)),
         }

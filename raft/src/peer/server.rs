@@ -261,7 +261,7 @@ impl PeerServer {
             Lane::Control | Lane::Forward => self.serve_requests(hello.from, reader, writer).await,
             Lane::Snapshot => self.serve_snapshots(hello.from, reader, writer).await,
             Lane::Info => self.serve_info(writer).await,
-            Lane::FetchSnapshot => self.serve_fetch(hello.from, writer).await,
+            Lane::FetchSnapshot => self.serve_fetch(hello.from, reader, writer).await,
         }
     }
 

@@ -234,6 +234,8 @@ pub(crate) mod kind {
     pub(crate) const PROBE: u8 = 13;
     /// A leading part of a snapshot chunk. The next [`SNAPSHOT_CHUNK`] completes it.
     pub(crate) const SNAPSHOT_PART: u8 = 14;
+    /// From format version 5, what a member that fetches a snapshot already has.
+    pub(crate) const SNAPSHOT_PROGRESS: u8 = 15;
     /// A response. Its type depends on the request with the same ID.
     pub(crate) const REPLY: u8 = 128;
 }
@@ -260,16 +262,16 @@ pub(crate) fn encode_frame(kind: u8, id: u64, parts: &[&[u8]]) -> Result<BytesMu
     Ok(out)
 }
 
-/// Returns the kind and body of each frame that carries a snapshot chunk.
+/// Returns the kind and body of each frame that carries a snapshot chunk, in parts of `part_bytes`.
 ///
-/// Builds before format version 3 do not know [`kind::SNAPSHOT_PART`], so it is used only for a chunk
-/// that exceeds a frame, which they cannot receive either way.
-pub(crate) fn chunk_frames(chunk: &[u8]) -> Vec<(u8, &[u8])> {
-    if chunk.len() <= FRAME_BYTES_MAX {
-        return vec![(kind::SNAPSHOT_CHUNK, chunk)];
-    }
-    let parts = chunk.chunks(CHUNK_BYTES_TARGET).map(|part| (kind::SNAPSHOT_PART, part));
-    parts.chain([(kind::SNAPSHOT_CHUNK, &[][..])]).collect()
+/// Builds before format version 3 do not know [`kind::SNAPSHOT_PART`], so by default it is used only for
+/// a chunk that exceeds a frame, which they cannot receive either way.
+pub(crate) fn chunk_frames(chunk: &[u8], part_bytes: Option<usize>) -> Vec<(u8, &[u8])> {
+    let default = if chunk.len() <= FRAME_BYTES_MAX { FRAME_BYTES_MAX } else { CHUNK_BYTES_TARGET };
+    let parts = chunk.chunks(part_bytes.unwrap_or(default).min(FRAME_BYTES_MAX));
+    let mut frames: Vec<_> = parts.map(|part| (kind::SNAPSHOT_PART, part)).collect();
+    frames.last_mut().into_iter().for_each(|last| last.0 = kind::SNAPSHOT_CHUNK);
+    frames
 }
 
 /// Removes a complete frame from the front of `buffer`. Returns `None` if more bytes are needed.

@@ -184,6 +184,10 @@ impl tracing::Subscriber for Log {
         for (message, figure) in [
             (" leader elected", "leader changes seen"),
             (" applied snapshot", "snapshots installed"),
+            (" resuming an interrupted snapshot", "snapshots resumed"),
+            (" fetched snapshot from a nearby", "snapshots fetched nearby"),
+            (" finished verifying the store", "scrubs finished"),
+            (" the scrub has found corruption", "repairs after a scrub"),
             (" writes are held up; tested links", LINK_TESTS),
             (" the data directory is ", crate::self_repair::EFFECTS[5]),
             (" links to ", "handovers after a link test"),

@@ -31,6 +31,11 @@ impl LogStore {
         (inner.vote.map_or(0, |vote| vote.leader_id.term), inner.committed.min(inner.last))
     }
 
+    /// Returns the last index that is followed by at least `bytes` of entries.
+    pub(crate) fn index_before(&self, bytes: u64) -> Option<u64> {
+        self.shared.inner.lock().wal().ok()?.index_before(bytes)
+    }
+
     /// Returns the entry at `index`, if the log has it.
     pub(crate) fn entry(&self, index: u64) -> Result<Option<Entry>, Error> {
         Ok(self.read(index, index.saturating_add(1))?.pop())

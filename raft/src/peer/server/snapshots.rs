@@ -1,10 +1,14 @@
 //! Serves snapshots to peers, and receives them from the leader or from a member in the same
-//! center.
+//! center or site.
 
-use std::{io, sync::Arc};
+use std::{io, sync::Arc, time::Duration};
 
 use openraft::{async_runtime::WatchReceiver, raft::AppendEntriesRequest};
-use tokio::{io::AsyncRead, time::Instant};
+use parking_lot::Mutex;
+use tokio::{
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt as _},
+    time::{Instant, timeout},
+};
 use tripod_storage::{codec, snapshot::Header};
 
 use super::{
@@ -18,25 +22,35 @@ use crate::{
     },
     log::landmarks::Landmarks,
     peer::{
+        probe::DISTANT_ROUND_TRIP,
         transport::Lane,
         wire::{self, Frame, FrameReader, kind},
     },
-    types::{NodeId, SnapshotMeta, Vote, log_id},
+    types::{NodeId, Peer, SnapshotMeta, Vote, log_id},
 };
 
-/// Verifies and writes a snapshot chunk, or a part of one, off the consensus thread.
+/// How long to wait for a nearby member that is catching up with the leader's snapshot, and how often
+/// to ask it.
+const NEARBY_WAIT_MAX: Duration = Duration::from_secs(10);
+const NEARBY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Starts or continues receiving a snapshot.
+pub(crate) async fn start_receiving(snapshots: &SnapshotDir) -> io::Result<Incoming> {
+    let dir = snapshots.clone();
+    snapshots.run_blocking(move || dir.receive()).await?.map_err(io::Error::other)
+}
+
+/// Buffers a part of a snapshot chunk, or verifies and writes the chunk off the consensus thread.
 async fn write_chunk(
     snapshots: &SnapshotDir,
     mut incoming: Incoming,
     frame: Frame,
 ) -> io::Result<Incoming> {
-    let written = snapshots.run_blocking(move || {
-        match frame.kind {
-            kind::SNAPSHOT_PART => incoming.write_part(&frame.body),
-            _ => incoming.write_chunk(&frame.body),
-        }
-        .map(|()| incoming)
-    });
+    if frame.kind == kind::SNAPSHOT_PART {
+        return incoming.write_part(&frame.body).map(|()| incoming).map_err(io::Error::other);
+    }
+    let written =
+        snapshots.run_blocking(move || incoming.write_chunk(&frame.body).map(|()| incoming));
     written.await?.map_err(io::Error::other)
 }
 
@@ -46,23 +60,31 @@ fn landmarks(end: &Frame) -> Landmarks {
 }
 
 /// Downloads a snapshot from a [`Lane::FetchSnapshot`] connection, unless `accept` rejects its
-/// header, which comes first.
+/// header, which comes first. `resume` is the connection's writer if the peer can resume a transfer.
 pub(crate) async fn download_snapshot<T>(
     snapshots: &SnapshotDir,
+    mut incoming: Incoming,
     frames: &mut FrameReader<impl AsyncRead + Unpin>,
+    resume: Option<&mut (impl AsyncWrite + Unpin)>,
     accept: impl Fn(&Header) -> io::Result<T>,
 ) -> io::Result<(Received, Landmarks, T)> {
-    let dir = snapshots.clone();
-    let incoming = snapshots.run_blocking(move || dir.receive()).await?;
-    let mut incoming = incoming.map_err(io::Error::other)?;
+    if let Some(writer) = resume {
+        let progress = codec::encode(&incoming.progress());
+        let frame = wire::encode_frame(kind::SNAPSHOT_PROGRESS, 0, &[&progress])?;
+        timeout(FRAME_TIMEOUT, async { writer.write_all(&frame).await.and(writer.flush().await) })
+            .await??;
+    }
+    let mut is_first = true;
     let landmarks = loop {
         let frame = frames.next_within(FRAME_TIMEOUT).await?;
         let frame = frame.ok_or(io::ErrorKind::UnexpectedEof)?;
+        if std::mem::take(&mut is_first) {
+            // Before it replaces what has been received from another member.
+            accept(&Header::from_chunk(&frame.body).map_err(io::Error::other)?)?;
+        }
         match frame.kind {
             kind::SNAPSHOT_CHUNK | kind::SNAPSHOT_PART => {
-                let is_first = incoming.header().is_none();
                 incoming = write_chunk(snapshots, incoming, frame).await?;
-                incoming.header().filter(|_| is_first).map(&accept).transpose()?;
             }
             kind::SNAPSHOT_END => break landmarks(&frame),
             other => return Err(unexpected(other)),
@@ -75,7 +97,12 @@ pub(crate) async fn download_snapshot<T>(
 
 impl PeerServer {
     /// Sends a snapshot of the applied state. Only cluster members may fetch it.
-    pub(super) async fn serve_fetch(&self, to: NodeId, mut writer: Writer) -> io::Result<()> {
+    pub(super) async fn serve_fetch(
+        &self,
+        to: NodeId,
+        mut reader: Reader,
+        mut writer: Writer,
+    ) -> io::Result<()> {
         let is_member = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
@@ -91,11 +118,22 @@ impl PeerServer {
         let dir = self.snapshots.clone();
         let mut outgoing = Box::new(Outgoing::new(dir, self.state.clone()));
         let transfer = outgoing.start_transfer();
+        if self.network.dialer().can_resume(to) {
+            let frame = reader.next_within(FRAME_TIMEOUT).await?;
+            let frame = frame.ok_or(io::ErrorKind::UnexpectedEof)?;
+            if frame.kind != kind::SNAPSHOT_PROGRESS {
+                return Err(unexpected(frame.kind));
+            }
+            let progress: Option<_> = decode(&frame.body)?;
+            let is_distant =
+                self.shared.counters.peers.get(to).last_round_trip() >= DISTANT_ROUND_TRIP;
+            outgoing.resume(to, progress.as_ref(), &self.log.landmarks(), is_distant);
+        }
         for id in 0.. {
             let (remaining, chunk) = outgoing.next().await.map_err(io::Error::other)?;
             outgoing = remaining;
             let Some(chunk) = chunk else { break };
-            for (kind, body) in wire::chunk_frames(&chunk) {
+            for (kind, body) in wire::chunk_frames(&chunk, None) {
                 send(&mut writer, &wire::encode_frame(kind, id, &[body])?).await?;
             }
         }
@@ -127,31 +165,35 @@ impl PeerServer {
                 send(&mut writer, &reply_frame(frame.id, &busy)?).await?;
                 continue;
             };
-            self.receive_snapshot(begin, frame.id, &mut reader, &mut writer).await?;
+            self.receive_snapshot(from, begin, frame.id, &mut reader, &mut writer).await?;
         }
         Ok(())
     }
 
-    /// If the leader is in another center, fetches the snapshot from a member in this center
-    /// instead. Returns `None` if none of them is as recent as the leader's snapshot.
+    /// Fetches the snapshot from a member that is nearer than the leader: in this center, or else in
+    /// this site. Returns `None` if none of them is as recent as the leader's snapshot, or about to be.
     async fn fetch_nearby(
         &self,
         begin: &SnapshotBegin,
     ) -> Option<(Received, Landmarks, SnapshotMeta)> {
         let members = begin.meta.last_membership.membership();
-        let center = &members.get_node(&self.node_id)?.center;
-        let leader = members.get_node(&begin.vote.leader_id.voted_for)?;
-        if center.is_empty() || leader.center == *center {
-            return None;
-        }
-        let nearby = members
-            .nodes()
-            .filter(|(id, peer)| **id != self.node_id && peer.center == *center)
-            .map(|(id, _)| *id);
+        let own = members.get_node(&self.node_id)?;
+        let nearness = |peer: &Peer| {
+            [(&peer.center, &own.center), (&peer.site, &own.site)]
+                .map(|(a, b)| a == b && !a.is_empty())
+        };
+        let leader = nearness(members.get_node(&begin.vote.leader_id.voted_for)?);
+        let nearby =
+            members.nodes().filter(|(id, it)| **id != self.node_id && nearness(it) > leader);
+        let mut nearby: Vec<_> = nearby.collect();
+        nearby.sort_by_key(|(_, peer)| std::cmp::Reverse(nearness(peer)));
+        let most_recent = Mutex::new(None);
         let accept = |header: &Header| {
             let applied = AppliedState::from_last_applied(header.last_applied.as_ref());
             let meta = applied.map_err(io::Error::other)?.meta();
             if meta.last_log_id < begin.meta.last_log_id {
+                let mut most_recent = most_recent.lock();
+                *most_recent = meta.last_log_id.max(*most_recent);
                 return Err(io::Error::other("peer is behind the leader's snapshot"));
             }
             // Entries from a later term cannot be installed under this leader's vote.
@@ -161,30 +203,48 @@ impl PeerServer {
             }
             Ok(meta)
         };
-        for id in nearby {
-            let download = async {
-                let mut frames = self.network.dialer().open_stream(id, Lane::FetchSnapshot).await?;
-                let fetched = download_snapshot(&self.snapshots, &mut frames, accept).await?;
-                // The peer may be the one that has diverged, so only the leader's snapshot decides.
-                self.log.check_contained_in(&fetched.1).map(|()| fetched)
-            };
-            match download.await {
-                Ok(fetched) => {
-                    tracing::info!(member = id, "fetched snapshot from a member in this center");
-                    return Some(fetched);
-                }
-                Err(error) => {
-                    tracing::info!(member = id, %error, "failed to fetch snapshot from same-center peer");
+        let (dialer, deadline) = (self.network.dialer(), Instant::now() + NEARBY_WAIT_MAX);
+        loop {
+            let previous = *most_recent.lock();
+            for &(&id, peer) in &nearby {
+                let download = async {
+                    let incoming = start_receiving(&self.snapshots).await?;
+                    // A new member knows no addresses yet.
+                    let urls = dialer
+                        .addresses
+                        .get(id)
+                        .map_or_else(|| peer.peer_urls.clone(), |it| it.urls.to_vec());
+                    let (mut frames, mut writer) =
+                        dialer.connect(id, &urls, Lane::FetchSnapshot).await?;
+                    let resume = dialer.can_resume(id).then_some(&mut writer);
+                    let fetched =
+                        download_snapshot(&self.snapshots, incoming, &mut frames, resume, accept)
+                            .await?;
+                    // The peer may be the one that has diverged, so only the leader's snapshot decides.
+                    self.log.check_contained_in(&fetched.1).map(|()| fetched)
+                };
+                match download.await {
+                    Ok(fetched) => {
+                        tracing::info!(member = id, "fetched snapshot from a nearby member");
+                        return Some(fetched);
+                    }
+                    Err(error) => {
+                        tracing::info!(member = id, %error, "failed to fetch snapshot from a nearby member")
+                    }
                 }
             }
+            if *most_recent.lock() == previous || Instant::now() >= deadline {
+                return None;
+            }
+            tokio::time::sleep(NEARBY_INTERVAL).await;
         }
-        None
     }
 
     /// Receives and installs one snapshot. A disk error or invalid data fails the transfer and
     /// closes the connection.
     async fn receive_snapshot(
         &self,
+        from: NodeId,
         begin: SnapshotBegin,
         first_id: u64,
         reader: &mut Reader,
@@ -202,10 +262,10 @@ impl PeerServer {
             return send(writer, &reply_frame(first_id, &Reply::Done(vote))?).await;
         }
         tracing::info!(log_id = ?begin.meta.last_log_id, "receiving snapshot");
-        let dir = self.snapshots.clone();
-        let incoming = self.snapshots.run_blocking(move || dir.receive()).await?;
-        let mut incoming = incoming.map_err(io::Error::other)?;
-        send(writer, &reply_frame(first_id, &Reply::Continue)?).await?;
+        let mut incoming = start_receiving(&self.snapshots).await?;
+        let can_resume = self.network.dialer().can_resume(from);
+        let reply = if can_resume { Reply::Resume(incoming.progress()) } else { Reply::Continue };
+        send(writer, &reply_frame(first_id, &reply)?).await?;
         loop {
             let frame = reader.next_within(FRAME_TIMEOUT).await?;
             let Some(frame) = frame else { return Ok(()) };
@@ -288,7 +348,9 @@ mod tests {
         let header = state.export().next_chunk(&state).unwrap().unwrap();
         let bytes = wire::encode_frame(kind::SNAPSHOT_CHUNK, 0, &[&header]).unwrap();
         let reject = |_: &Header| Err::<(), _>(io::Error::other("behind"));
-        let result = download_snapshot(&dir, &mut FrameReader::new(&bytes[..]), reject).await;
+        let (mut frames, resume) = (FrameReader::new(&bytes[..]), None::<&mut Vec<u8>>);
+        let result =
+            download_snapshot(&dir, dir.receive().unwrap(), &mut frames, resume, reject).await;
         assert_eq!(result.unwrap_err().to_string(), "behind", "it must not wait for the rest");
     }
 }
