@@ -48,7 +48,7 @@ durability: {durability}
 """
 # etcd shares the namespaces of Tripod's paused members, which keep their ports. Peers use the next port.
 TRIPOD_PORT, ETCD_PORT = 2379, 3379
-WAIT_TIMEOUT_S = 120
+WAIT_TIMEOUT_S, PROBE_INTERVAL_S = 120, 3
 IN_NAMESPACES = "TRIPOD_BENCH_IN_NAMESPACE"
 
 
@@ -171,6 +171,8 @@ def start(server, work, args):
         if (header.get("durability") == "SITE") != (server == "site"):
             raise Failure(f"{server}: a write has the wrong durability: {header}")
         if args.center_down:
+            # Until then, the members of a new cluster have not measured their round trips.
+            time.sleep(PROBE_INTERVAL_S + 0.5)
             for name, pid in zip(MEMBERS, cluster.pids):
                 if server == "etcd" and name in SECOND_CENTER:
                     os.kill(pid, signal.SIGSTOP)

@@ -116,7 +116,7 @@ impl StoppedMember {
         Ok(Some(Self { dir, options: config.store_options, log: StoppedLog::open(raft)? }))
     }
 
-    /// Loads the stored state. Reads the entire store.
+    /// Loads the stored state, as a start would.
     pub(super) fn load_state(&self) -> Result<StateMachine, StartError> {
         Ok(self.log.load_state(store::open(&self.dir, self.options)?)?)
     }
