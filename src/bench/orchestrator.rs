@@ -136,6 +136,7 @@ pub fn run(plan: &Plan, binary: &Path, progress: &mut Progress) -> Result<Report
             format!("--orchestrator-listen={}", addresses[member]),
             format!("--sim-nodes={}", plan.nodes),
             format!("--quota-backend-bytes={QUOTA_BYTES}"),
+            "--allow-anonymous-admin".to_owned(),
         ];
         cluster
             .launch(&side, member, member + 1, &flags)
