@@ -16,6 +16,8 @@ const BYTES_PER_S: u64 = 16 << 20;
 const PAUSE_FACTOR: u32 = 4;
 /// Interval between passes. The first one begins at the start.
 const INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// How soon corruption that was found otherwise starts a pass.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// Intervals between the checks, and between the warnings, while a repair must wait.
 const WAIT_INTERVAL: Duration = Duration::from_secs(1);
 const REMINDER_CHECKS: u64 = 60;
@@ -44,21 +46,32 @@ pub(super) async fn run(client: Client, engine: Arc<dyn Engine>) {
         if total_bytes > 0 {
             tracing::info!(bytes = total_bytes, errors, "finished verifying the store");
         }
-        sleep(INTERVAL).await;
+        let ended = Instant::now();
+        // This pass has dealt with that.
+        engine.take_corruption();
+        while ended.elapsed() < INTERVAL && !engine.take_corruption() {
+            sleep(IDLE_INTERVAL).await;
+        }
     }
 }
 
-/// Stops the member, which then fetches a snapshot, once the other voters can do without it. A sole
-/// member has nobody to fetch from, and raises the `CORRUPT` alarm instead.
+/// Stops the member, which then fetches a snapshot, once the other voters respond. A sole voter may
+/// have nobody to fetch from, and raises the `CORRUPT` alarm instead.
 async fn repair(client: &Client, error: String) {
     let node = client.node();
     for check in 0.. {
         let status = node.status();
-        if status.members.len() == 1 {
+        if status
+            .members
+            .iter()
+            .filter(|(_, it)| !it.is_learner)
+            .map(|(id, _)| *id)
+            .eq([status.node_id])
+        {
             tracing::error!(
                 error,
-                "the store is corrupt, and this member will not start again; save what it can still \
-                 read, and restore a backup (docs/runbooks/restore.md)"
+                "the store is corrupt, and this member will not start again unless a learner can repair it; \
+                 save what it can still read, and restore a backup (docs/runbooks/restore.md)"
             );
             let raise = client.set_alarm(AlarmAction::Activate, status.node_id, AlarmKind::Corrupt);
             return drop(

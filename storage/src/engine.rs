@@ -127,6 +127,11 @@ pub trait Engine: std::fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    /// Returns whether the engine has come across corruption since the last call.
+    fn take_corruption(&self) -> bool {
+        false
+    }
+
     /// Writes a batch atomically. It is visible immediately and durable after [`Engine::sync`].
     ///
     /// Temporarily holds a second copy of the batch in memory.

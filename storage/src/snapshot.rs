@@ -23,7 +23,10 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::import::{mark_complete, mark_incomplete};
 pub use self::{export::Export, fuzz::fuzz_chunks, import::Importer};
-use crate::{Error, Revision, apply::LastApplied, keys::corrupt, types::Rev};
+use crate::{
+    Error, Revision, apply::LastApplied, etcd::wire::put_change, history::ChangeRef, keys::corrupt,
+    types::Rev,
+};
 
 /// A chunk is closed once its payload reaches this many bytes.
 pub const CHUNK_BYTES_TARGET: usize = 1 << 20;
@@ -117,7 +120,9 @@ pub struct Progress {
     payload: Bytes,
     pruned_revision: Revision,
     /// The main and sub revision of the first change that it lacks.
-    from: (Revision, u32),
+    pub from: (Revision, u32),
+    /// The [`fingerprint`] of the change before that.
+    fingerprint: u32,
 }
 
 impl Progress {
@@ -126,6 +131,13 @@ impl Progress {
     pub fn last_applied(&self) -> LastApplied {
         LastApplied { index: self.index, payload: self.payload.clone() }
     }
+}
+
+/// Histories that have forked before a change are very unlikely to agree on it.
+fn fingerprint(change: &ChangeRef<'_>) -> u32 {
+    let mut bytes = Vec::new();
+    put_change(&mut bytes, change);
+    crc32c::crc32c(&bytes)
 }
 
 /// Which part of the history a snapshot has.

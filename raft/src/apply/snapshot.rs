@@ -48,6 +48,8 @@ const INSTALL_FILE: &str = "install.snap";
 
 /// How long a partially received snapshot is kept without a transfer.
 const PART_TIME: Duration = Duration::from_secs(600);
+/// Bytes received between syncs. One long sync at the end would hold up every other one on the disk.
+const SYNC_BYTES: u64 = 16 << 20;
 /// Length of the prefix of each chunk in a file.
 const LENGTH_BYTES: u64 = 4;
 /// A transfer that ends within this many chunks is not worth resuming.
@@ -315,6 +317,7 @@ impl Outgoing {
             let log_id = applied.ok().and_then(|applied| applied.log_id);
             log_id.is_some_and(|it| landmarks.lack(it, &Landmarks::default()) == Some(false))
         });
+        let progress = progress.filter(|it| self.dir.transfers.advances(to, it, Instant::now()));
         if self.export.resume(&self.state.read(), progress) {
             tracing::info!(to, "resuming an interrupted snapshot transfer");
         }
@@ -335,8 +338,13 @@ impl Outgoing {
         }
         let chunk = self.export.next_chunk(&state)?;
         drop(state);
-        self.resumable_chunks = self.resumable_chunks.filter(|_| chunk.is_some()).map(|it| it + 1);
+        self.resumable_chunks = self.resumable_chunks.map(|count| count + 1);
         Ok(if self.is_compressed { chunk.map(snapshot::compress) } else { chunk })
+    }
+
+    /// Lets pruning go on, because the receiver has every chunk.
+    pub(crate) fn finish(mut self) {
+        self.resumable_chunks = None;
     }
 
     /// Runs [`Outgoing::next_chunk`] off the calling thread and returns `self` with the chunk.
@@ -405,7 +413,11 @@ impl Incoming {
             let written = part.file.write_at(&len.to_le_bytes(), part.len);
             let written = written.and_then(|()| part.file.write_at(chunk, part.len + LENGTH_BYTES));
             written.map_err(io_error("write the received snapshot"))?;
-            Ok(Part { len: part.len + LENGTH_BYTES + u64::from(len), ..part })
+            let len = part.len + LENGTH_BYTES + u64::from(len);
+            if len / SYNC_BYTES > part.len / SYNC_BYTES {
+                part.file.sync().map_err(io_error("sync the received snapshot"))?;
+            }
+            Ok(Part { len, ..part })
         };
         // The disk may be full.
         *part = Some(append().or_else(|error| dir.remove(PART_FILE).and(Err(error)))?);
@@ -427,6 +439,15 @@ impl Incoming {
 /// A complete, verified snapshot that is not committed yet.
 #[derive(Debug)]
 pub(crate) struct Received(Box<PartGuard>);
+
+impl Drop for Received {
+    /// It may have been rejected for its history, so no later snapshot may continue it.
+    fn drop(&mut self) {
+        if let Err(error) = self.0.dir.remove(PART_FILE) {
+            tracing::warn!(%error, "failed to discard an unused snapshot");
+        }
+    }
+}
 
 impl Received {
     /// Commits the snapshot, so that it is installed even after a crash.

@@ -8,7 +8,9 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tripod_storage::{Revision, apply::Pin};
+use tripod_storage::{Revision, apply::Pin, snapshot::Progress};
+
+use crate::types::NodeId;
 
 /// Minimum time allowed for catching up after a transfer.
 const CATCH_UP_MIN: Duration = Duration::from_secs(5);
@@ -17,6 +19,9 @@ pub(crate) const RETENTION_MAX: Duration = Duration::from_secs(30 * 60);
 
 /// How long an interrupted transfer delays pruning.
 const RESUME_TIME: Duration = Duration::from_secs(120);
+
+/// How long a transfer is resumed without progress.
+const STUCK_TIME: Duration = Duration::from_secs(600);
 
 /// The outgoing snapshot transfers. Clones share the same state.
 #[derive(Clone, Debug, Default)]
@@ -30,8 +35,10 @@ struct State {
     running: Vec<Instant>,
     /// End of the catch-up period of completed transfers.
     retain_until: Option<Instant>,
-    /// The pins of interrupted transfers, with the times of their first and last interruption.
-    interrupted: BTreeMap<Revision, (Pin, Instant, Instant)>,
+    /// The pins of interrupted transfers, and when each was last interrupted.
+    interrupted: BTreeMap<Revision, (Pin, Instant)>,
+    /// What each member had when its transfer was last resumed, and since when.
+    resumed: BTreeMap<NodeId, (Progress, Instant)>,
 }
 
 /// Guard for a transfer to a peer that responds.
@@ -49,14 +56,33 @@ impl Transfers {
 
     /// Keeps the `pin` of an interrupted transfer.
     pub(crate) fn interrupt(&self, pin: Pin, now: Instant) {
-        self.state.lock().interrupted.entry(pin.revision()).or_insert((pin, now, now)).2 = now;
+        self.state.lock().interrupted.insert(pin.revision(), (pin, now));
     }
 
-    /// Releases the pins of transfers that were not resumed, or that keep being interrupted.
+    /// Returns false if member `id` has been stuck at `progress` for too long. Resuming its transfer
+    /// again and again would keep history from being pruned.
+    pub(crate) fn advances(&self, id: NodeId, progress: &Progress, now: Instant) -> bool {
+        let resumed = &mut self.state.lock().resumed;
+        let since = resumed
+            .get(&id)
+            .filter(|(old, _)| old.from == progress.from)
+            .map_or(now, |(_, since)| *since);
+        resumed.insert(id, (progress.clone(), since));
+        let is_stuck = now >= since + STUCK_TIME;
+        if is_stuck {
+            tracing::warn!(
+                to = id,
+                "a snapshot transfer keeps breaking without progress; starting over, so check the link"
+            );
+        }
+        !is_stuck
+    }
+
+    /// Releases the pins of transfers that were not resumed.
     pub(crate) fn expire(&self, now: Instant) {
-        let interrupted = &mut self.state.lock().interrupted;
-        interrupted
-            .retain(|_, (_, first, last)| now < (*last + RESUME_TIME).min(*first + RETENTION_MAX));
+        let State { interrupted, resumed, .. } = &mut *self.state.lock();
+        interrupted.retain(|_, (_, at)| now < *at + RESUME_TIME);
+        resumed.retain(|_, (_, since)| now < *since + 2 * STUCK_TIME);
     }
 
     /// Returns whether the log must be retained for a transfer.

@@ -10,7 +10,11 @@ use parking_lot::RwLock;
 use tokio::time::Instant;
 use tripod_storage::apply::StateMachine;
 
-use crate::{apply::snapshot::SnapshotDir, lifecycle::Raft, log::log_store::LogStore};
+use crate::{
+    apply::{snapshot::SnapshotDir, transfers::RETENTION_MAX},
+    lifecycle::Raft,
+    log::log_store::LogStore,
+};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The log keeps this fraction of the store's size, so a snapshot costs at most so many times as much
@@ -33,8 +37,13 @@ pub(crate) async fn run(
     snapshots: SnapshotDir,
     segment_bytes: u64,
 ) {
+    // When a purge was last made, or possible.
+    let mut purged_at = Instant::now();
     loop {
         tokio::time::sleep(INTERVAL).await;
+        if !snapshots.transfers.need_log(Instant::now()) {
+            purged_at = Instant::now();
+        }
         snapshots.expire().await;
         let bytes = state.read().size_in_use_bytes() / STORE_DIVISOR;
         let bytes = bytes.clamp(SEGMENTS_MIN * segment_bytes, SEGMENTS_MAX * segment_bytes);
@@ -61,11 +70,18 @@ pub(crate) async fn run(
         let Some(index) = index.filter(|index| Some(*index) > log.purged().index()) else {
             continue;
         };
-        let triggered = match durable >= Some(index) {
-            _ if snapshots.transfers.need_log(Instant::now()) => continue,
-            true => raft.trigger().purge_log(index).await,
-            false => raft.trigger().snapshot().await,
-        };
+        // Transfers that keep starting over must not hold the log forever.
+        if snapshots.transfers.need_log(Instant::now()) && purged_at.elapsed() < RETENTION_MAX {
+            continue;
+        }
+        let mut triggered = Ok(());
+        if let Some(index) = durable.min(Some(index)).filter(|it| Some(*it) > log.purged().index())
+        {
+            (triggered, purged_at) = (raft.trigger().purge_log(index).await, Instant::now());
+        }
+        if durable < Some(index) {
+            triggered = raft.trigger().snapshot().await;
+        }
         if triggered.is_err() {
             return;
         }

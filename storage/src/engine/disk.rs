@@ -32,7 +32,7 @@ use std::{
     path::Path,
     sync::{
         Arc, Mutex, PoisonError, RwLock,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -149,6 +149,7 @@ struct Store {
     /// The log's segments, for readers.
     files: RwLock<BTreeMap<u64, Arc<dyn DiskFile>>>,
     bytes: AtomicU64,
+    has_found_corruption: AtomicBool,
 }
 
 /// The value locations of one keyspace, collected during replay.
@@ -245,6 +246,7 @@ impl DiskEngine {
             indexes,
             files: RwLock::new(writer.files()),
             bytes: AtomicU64::new(0),
+            has_found_corruption: AtomicBool::new(false),
             writer: Mutex::new(writer),
         };
         // One that is left behind only takes space.
@@ -399,8 +401,9 @@ impl Engine for DiskEngine {
         let due = writer.next_digest.max(first)..last.saturating_sub(RECENT_SEGMENTS) + 1;
         writer.next_digest = due.end;
         drop(writer);
-        // The scrub reports any error when it gets there.
-        due.for_each(|sequence| drop(self.store.scrub(sequence)));
+        for error in due.filter_map(|sequence| self.store.scrub(sequence)?.error) {
+            tracing::error!(%error, "failed to verify a segment of the store");
+        }
         Ok(())
     }
 
@@ -414,6 +417,10 @@ impl Engine for DiskEngine {
                 value.map_or(Ok(()), |value| visit(key, Stored::Value(value)))
             }
         })
+    }
+
+    fn take_corruption(&self) -> bool {
+        self.store.has_found_corruption.swap(false, Ordering::Relaxed)
     }
 
     fn scrub(&self, position: u64) -> Option<Scrubbed> {

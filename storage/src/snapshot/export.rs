@@ -72,15 +72,21 @@ impl Export {
     /// `progress` if possible. Returns whether it does. Call it before the first chunk, and only with
     /// the progress of the same history.
     ///
-    /// It is impossible if a compaction since then may have dropped a tombstone that the importer needs.
-    /// Keep [`Export::pin`] for a while to prevent that.
+    /// It is impossible if the importer's last change differs here, or if a compaction since then may have
+    /// dropped a tombstone that the importer needs. Keep [`Export::pin`] for a while to prevent that.
     pub fn resume(&mut self, machine: &StateMachine, progress: Option<&Progress>) -> bool {
         self.is_resumable = true;
-        let Some(&Progress { index, pruned_revision, from: (main, sub), .. }) = progress else {
+        let Some(&Progress { index, pruned_revision, from: (main, sub), fingerprint, .. }) =
+            progress
+        else {
             return false;
         };
         let revision = pruned_revision.max(main);
+        let last = Rev { main, sub: sub.wrapping_sub(1) };
+        let block = machine.history_block(last).ok().flatten();
+        let change = block.as_ref().and_then(|block| block.get(last).ok()?);
         let can_continue = machine.pruning_reached() <= revision
+            && change.is_some_and(|change| super::fingerprint(&change) == fingerprint)
             && self.header.last_applied.as_ref().is_some_and(|applied| index <= applied.index);
         if can_continue {
             self.pin.lower(revision);

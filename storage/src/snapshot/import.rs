@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{
     COMPRESSED, HEADER, Header, Progress, ROWS, START, Start, TRAILER, corrupt_snapshot,
-    decode_chunk, decode_first, decompress,
+    decode_chunk, decode_first, decompress, fingerprint,
 };
 use crate::{
     Error,
@@ -23,6 +23,8 @@ pub struct Importer {
     header: Option<Header>,
     /// What is still missing, if the snapshot is resumable.
     start: Option<Start>,
+    /// Of the last change.
+    fingerprint: u32,
     /// The keys of the rows that a continuation replaces.
     metadata: Vec<Vec<u8>>,
     sequence: u32,
@@ -45,6 +47,7 @@ impl Importer {
             engine,
             header,
             start,
+            fingerprint: 0,
             metadata,
             sequence: 0,
             rows: 0,
@@ -65,7 +68,7 @@ impl Importer {
         let start = self.start.filter(|start| start.from != Rev::default())?;
         let LastApplied { index, payload } = self.header.as_ref()?.last_applied.clone()?;
         let (pruned_revision, from) = (start.pruned_revision, (start.from.main, start.from.sub));
-        Some(Progress { index, payload, pruned_revision, from })
+        Some(Progress { index, payload, pruned_revision, from, fingerprint: self.fingerprint })
     }
 
     fn begin(&mut self, chunk: &[u8]) -> Result<(), Error> {
@@ -128,6 +131,7 @@ impl Importer {
             match key.first() {
                 Some(&keys::HISTORY) => {
                     let block = Block::decode(keys::decode_rev_key(key)?, value.clone())?;
+                    self.fingerprint = fingerprint(&block.change_at(block.len() - 1)?);
                     self.start.iter_mut().for_each(|start| start.from = next_rev(block.last()));
                 }
                 Some(

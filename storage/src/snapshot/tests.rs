@@ -96,3 +96,23 @@ fn open_detects_interrupted_import() {
         assert!(StateMachine::open(engine, options()).is_err(), "after {count} chunks");
     }
 }
+
+#[test]
+fn only_the_same_history_continues_an_import() {
+    let filled = |value: &str| {
+        let mut machine = crate::apply::tests::machine();
+        machine.apply_one(crate::Command::Put(crate::apply::tests::put("k", value)));
+        machine
+    };
+    let mut first = filled("one");
+    let mut importer = Importer::new(Arc::new(MemoryEngine::new())).unwrap();
+    let mut export = first.export();
+    export.resume(&first, None);
+    while let Some(chunk) = export.next_chunk(&first).unwrap() {
+        importer.add_chunk(&chunk).unwrap();
+    }
+    for (value, want) in [("one", true), ("two", false)] {
+        let mut other = filled(value);
+        assert_eq!(other.export().resume(&other, importer.progress().as_ref()), want);
+    }
+}

@@ -33,10 +33,11 @@ type Result<T> = std::result::Result<T, StreamingError<TypeConfig>>;
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A member waits this long for another one of its site, plus the time for the store at
-/// [`SITE_BYTES_PER_S`]. That one may be slow by itself.
-const SITE_WAIT_MIN: Duration = Duration::from_secs(2);
+/// A member waits for another one of its site for as long as the store takes at this rate, and at least
+/// for one interval. That one may be slow by itself.
 const SITE_BYTES_PER_S: u64 = 1 << 20;
+const SITE_INTERVAL: Duration = Duration::from_secs(2);
+const SITE_REMINDER_CHECKS: u64 = 30;
 
 /// Limits of the unacknowledged bytes.
 const WINDOW_BYTES_MIN: usize = 128 << 10;
@@ -128,10 +129,28 @@ impl Sender<'_> {
 impl Client {
     /// Waits until no other member of the target's site gets a snapshot, if that site is not the
     /// leader's. The target can then fetch it from that member.
-    async fn wait_for_site(&self, store_bytes: u64) -> Option<OwnedMutexGuard<()>> {
+    async fn wait_for_site(&self, store_bytes: u64, is_voter: bool) -> Option<OwnedMutexGuard<()>> {
         let turn = Arc::clone(self.network.sites.lock().entry(self.site.clone()).or_default());
-        let limit = SITE_WAIT_MIN + Duration::from_secs(store_bytes / SITE_BYTES_PER_S);
-        timeout(limit, turn.lock_owned()).await.ok()
+        let (mut turn, log) = (std::pin::pin!(turn.lock_owned()), &self.network.log);
+        for check in 0..=store_bytes / SITE_BYTES_PER_S / SITE_INTERVAL.as_secs() {
+            let last = log.last_log_id();
+            if let Ok(guard) = timeout(SITE_INTERVAL, &mut turn).await {
+                return Some(guard);
+            }
+            // The quorum may need it.
+            if is_voter && log.term_and_committed().1 < last {
+                break;
+            }
+            if check % SITE_REMINDER_CHECKS == 0 {
+                let (target, site) = (self.target, &self.site);
+                tracing::info!(
+                    target,
+                    site,
+                    "snapshot waits for the transfer to another member of the site"
+                );
+            }
+        }
+        None
     }
 
     /// Sends a snapshot, or the rest of one. Returns the receiver's vote.
@@ -148,9 +167,15 @@ impl Client {
         let members = begin.meta.last_membership.membership();
         let own = members.get_node(&network.dialer.node_id);
         let is_other_site = !self.site.is_empty() && own.is_some_and(|own| own.site != self.site);
-        // A member that has just started has not been probed yet, and one that is down fails soon.
+        // Also if it seems unreachable: a new member has not been probed yet, and one that is down fails soon.
         let _turn = match is_other_site {
-            true => self.wait_for_site(outgoing.store_bytes()).await,
+            true => {
+                self.wait_for_site(
+                    outgoing.store_bytes(),
+                    members.voter_ids().any(|id| id == target),
+                )
+                .await
+            }
             false => None,
         };
         let (window, in_flight) = (Window::new(), VecDeque::new());
@@ -181,12 +206,12 @@ impl Client {
                 sender.send(kind, body).await?;
             }
         }
-        drop(outgoing);
+        sender.wait_below(1).await?;
         if is_resumable && network.log.purged() > begin.meta.last_log_id {
             // The receiver would need a whole new snapshot. The next attempt sends only the difference.
-            sender.wait_below(1).await?;
             return Err(network_error("the log after the snapshot has been purged"));
         }
+        outgoing.finish();
         let landmarks = codec::encode(&network.log.landmarks());
         let (Reply::Done(vote) | Reply::HigherVote(vote)) =
             sender.request(kind::SNAPSHOT_END, &landmarks).await?

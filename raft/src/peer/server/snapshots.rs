@@ -139,6 +139,7 @@ impl PeerServer {
         }
         let landmarks = codec::encode(&self.log.landmarks());
         send(&mut writer, &wire::encode_frame(kind::SNAPSHOT_END, 0, &[&landmarks])?).await?;
+        outgoing.finish();
         transfer.complete(Instant::now());
         Ok(())
     }

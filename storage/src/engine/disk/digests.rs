@@ -6,7 +6,10 @@
 //! Invariant: once corruption has been found, the segment has no digest. The next start therefore
 //! finds it too, and can repair it.
 
-use std::{collections::BTreeMap, sync::PoisonError};
+use std::{
+    collections::BTreeMap,
+    sync::{PoisonError, atomic::Ordering},
+};
 
 use bytes::Bytes;
 
@@ -72,11 +75,16 @@ impl Store {
             }
         });
         let error = result.err().filter(|_| is_in_use).map(|error| self.noting_corruption(error));
+        if error.is_some() {
+            // A start must not hide an unreadable sector either.
+            let _ = Digest::remove(&*self.disk, sequence);
+        }
         Some(Scrubbed { next: sequence + 1, bytes, error })
     }
 
     /// Removes all digests if `error` is corruption.
     pub(super) fn noting_corruption(&self, error: Error) -> Error {
+        self.has_found_corruption.fetch_or(error.is_corruption(), Ordering::Relaxed);
         if error.is_corruption()
             && let Err(error) = self.remove_digests(|_| true).and_then(|()| self.disk.sync())
         {
