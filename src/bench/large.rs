@@ -6,7 +6,7 @@
 use std::{
     ffi::OsStr,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Command,
     time::{Duration, Instant},
 };
 
@@ -57,11 +57,28 @@ pub struct Plan {
     pub timeout: Duration,
 }
 
+impl Plan {
+    /// Returns the most that a run stores: two members, a snapshot, and the rewritten keys.
+    fn bytes_max(&self) -> u64 {
+        self.keys.saturating_mul(4 * (self.value_bytes as u64 + 100))
+    }
+}
+
 /// Runs the benchmark, and returns a table with a row for each step and a column for each server.
 ///
 /// # Errors
 /// Fails if a server does not start, a request fails, a step times out, or two hashes differ.
 pub fn run(plan: &Plan) -> Result<String> {
+    std::fs::create_dir_all(&plan.dir).with_context(|| format!("create {}", plan.dir.display()))?;
+    let (dir, disk) = (plan.dir.display(), rustix::fs::statvfs(&plan.dir)?);
+    let [needed, free] =
+        [plan.bytes_max(), disk.f_bavail.saturating_mul(disk.f_frsize)].map(|it| it / 1_000_000);
+    ensure!(
+        needed <= free,
+        "the run needs {needed} MB, but {dir} has {free}; lower --keys, or change --dir"
+    );
+    Progress::new(1)
+        .println(&format!("using up to {needed} MB in {dir}, which is freed at the end"));
     let mut tripod = Side::baseline(&plan.tripod);
     tripod.name = "Tripod";
     let sides = [Some(tripod), plan.etcd.as_deref().map(Side::etcd)];
@@ -158,8 +175,7 @@ impl Run<'_> {
     }
 
     fn spawn(&mut self, member: usize, members: usize) -> Result<()> {
-        let quota =
-            self.plan.keys.saturating_mul(4 * (self.plan.value_bytes as u64 + 256)).max(1 << 31);
+        let quota = self.plan.bytes_max().max(1 << 31);
         let flags = [format!("--quota-backend-bytes={quota}")];
         Ok(self.cluster.launch(self.side, member, members, &flags)?)
     }
@@ -265,13 +281,9 @@ impl Run<'_> {
         flags: &[&OsStr],
     ) -> Result<()> {
         let (mut command, started) = (Command::new(&self.plan.tripod), Instant::now());
-        let status = command
-            .args(["snapshot", verb])
-            .arg(file)
-            .args(flags)
-            .stdout(Stdio::null())
-            .status()?;
-        ensure!(status.success(), "tripod snapshot {verb} failed: {status}");
+        Progress::new(1).println(&format!("{}: starting the {step}", self.side.name));
+        let output = command.args(["snapshot", verb]).arg(file).args(flags).output()?;
+        ensure!(output.status.success(), "{step}: {}", String::from_utf8_lossy(&output.stderr));
         self.record(step, seconds(started.elapsed()));
         Ok(())
     }

@@ -147,7 +147,7 @@ pub(crate) struct Supervisor {
 }
 
 impl Supervisor {
-    /// Starts listening for SIGINT and SIGTERM.
+    /// Starts listening for SIGHUP, SIGINT and SIGTERM.
     pub(crate) fn new() -> Result<Self, StartError> {
         let resources = Arc::new(Mutex::new(Resources::default()));
         let shared = resources.clone();
@@ -206,7 +206,14 @@ async fn wait_for_signal() -> io::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
+    // `nohup` ignores SIGHUP, which is the lowest bit of this mask.
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let ignored = status
+        .lines()
+        .find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    let mut hangup = signal(SignalKind::hangup())?;
     tokio::select! {
+        _ = hangup.recv(), if ignored.is_none_or(|mask| mask & 1 == 0) => {}
         _ = interrupt.recv() => {}
         _ = terminate.recv() => {}
     }
