@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The figures that a batch of these seeds must have.
-pub(crate) const EFFECTS: [&str; 7] = [
+pub(crate) const EFFECTS: [&str; 8] = [
     "empty members repaired",
     "outdated members repaired",
     "damaged members repaired",
@@ -25,6 +25,7 @@ pub(crate) const EFFECTS: [&str; 7] = [
     "forgotten promotions protected",
     "directories set aside",
     "second clusters prevented",
+    "repairs after a scrub",
 ];
 /// The age from which the peers must notice a copy of a directory.
 const COPY_AGE: Time = 10 * SECOND;
@@ -49,6 +50,32 @@ pub(crate) async fn run(random: &mut Random) {
             _ => lose_directory(random).await,
         }
     }
+    if voters().len() >= 3 && random.chance(30) {
+        flip_old_bit(random).await;
+    }
+}
+
+/// Flips a bit in a store that is too large for a start to verify, while other faults come and go.
+async fn flip_old_bit(random: &mut Random) {
+    let (id, mut faults) = (pick(member::wanted(), random), Faults::default());
+    let client = clients::connect(voters()[0], Duration::from_secs(5));
+    for number in 0..30 {
+        let _ = clients::put_at_quorum(&client, format!("bulk/{number}"), vec![1; 100_000]).await;
+    }
+    os::sleep(COPY_AGE).await;
+    world::with(|it| (it.has_damage, it.repairs_itself) = (true, true));
+    member::kill(id);
+    let flipped = os::with(|kernel| {
+        kernel.machines[id].disk.write_back();
+        kernel.machines[id].disk.flip_bit("/data/member/store", random)
+    });
+    note(format_args!("{} has a flipped bit in {flipped:?}", scenario().hosts[id].name));
+    planned::disturb(&mut faults, random).await;
+    os::sleep(random.bits() % (5 * SECOND)).await;
+    faults.end().await;
+    os::sleep(WAIT).await;
+    operator::repair(random).await;
+    health::check_converged().await;
 }
 
 fn pick(machines: Machines, random: &mut Random) -> MachineId {

@@ -187,7 +187,7 @@ impl tracing::Subscriber for Log {
             (" resuming an interrupted snapshot", "snapshots resumed"),
             (" fetched snapshot from a nearby", "snapshots fetched nearby"),
             (" finished verifying the store", "scrubs finished"),
-            (" the scrub has found corruption", "repairs after a scrub"),
+            (" the scrub has found corruption", crate::self_repair::EFFECTS[7]),
             (" writes are held up; tested links", LINK_TESTS),
             (" the data directory is ", crate::self_repair::EFFECTS[5]),
             (" links to ", "handovers after a link test"),
