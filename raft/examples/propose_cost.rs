@@ -1,7 +1,7 @@
 //! Measures the cost of a replicated put, with all members in this process and real fsyncs.
 //!
 //! Usage: `cargo run --release -p tripod-raft --example propose_cost -- [members] [clients]
-//! [seconds] [batches-in-flight] [consensus]`
+//! [seconds] [consensus]`
 //!
 //! With `consensus`, the clients run on the consensus thread. Clients put 256-byte values over
 //! 100,000 keys and wait for each response. CPU time covers the whole process, including clients.
@@ -37,8 +37,7 @@ fn argument(index: usize, default: u64) -> u64 {
 
 fn main() {
     let (members, clients, seconds) = (argument(1, 1), argument(2, 256), argument(3, 5));
-    let in_flight = usize::try_from(argument(4, 2)).unwrap();
-    let on_consensus = std::env::args().nth(5).is_some_and(|arg| arg == "consensus");
+    let on_consensus = std::env::args().nth(4).is_some_and(|arg| arg == "consensus");
     let dir = std::env::temp_dir().join(format!("propose-cost-{}", std::process::id()));
     let listeners: Vec<_> =
         (0..members).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
@@ -53,7 +52,6 @@ fn main() {
         let dir = dir.join(id.to_string());
         let engine = DiskEngine::open(&dir.join("db")).unwrap();
         let mut config = Config::new(id, 1, dir);
-        config.batches_in_flight = in_flight;
         config.state.quota_bytes = 0;
         let node = RaftNode::start(
             config,
@@ -85,7 +83,7 @@ fn main() {
         let count = samples.len() as f64;
         let percentile = |permille: usize| samples[(samples.len() - 1) * permille / 1000];
         println!(
-            "{members} members, {clients} clients, {in_flight} in flight{}: {:.0} puts/s, \
+            "{members} members, {clients} clients{}: {:.0} puts/s, \
              {:.1} us CPU per put, p50 {} us, p99 {} us, {:.1} puts per batch",
             if on_consensus { ", on consensus thread" } else { "" },
             count / wall,
