@@ -71,7 +71,8 @@ async fn repair(client: &Client, error: String) {
             tracing::error!(
                 error,
                 "the store is corrupt, and this member will not start again unless a learner can repair it; \
-                 save what it can still read, and restore a backup (docs/runbooks/restore.md)"
+                 keep the keys that 'tripod ctl get' still returns, and restore a backup \
+                 (docs/operations.md#back-up-and-restore)"
             );
             let raise = client.set_alarm(AlarmAction::Activate, status.node_id, AlarmKind::Corrupt);
             return drop(
