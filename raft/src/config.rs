@@ -232,7 +232,8 @@ impl Config {
             allow_log_reversion: Some(true),
             broadcast_submitted_on_append: Some(true),
             snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(self.snapshot_count),
-            max_in_snapshot_log_to_keep: self.snapshot_catchup_entries,
+            // See `log::retention`.
+            max_in_snapshot_log_to_keep: u64::MAX,
             replication_lag_threshold: LEARNER_LAG_MAX,
             max_payload_entries: 4096,
             install_snapshot_timeout: 60_000,

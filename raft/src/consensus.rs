@@ -308,13 +308,12 @@ async fn consensus(inputs: ThreadInputs, ready: &std::sync::mpsc::Sender<Result<
         &state,
         &fatal,
     );
-    let segment_bytes = config.wal_segment_bytes;
     tokio::spawn(retention::run(
+        config.clone(),
         raft.clone(),
         log.clone(),
         state,
         snapshots.clone(),
-        segment_bytes,
     ));
     tokio::spawn(initialize(config.clone(), bootstrap, raft.clone()));
     let running = Running { raft: raft.clone(), routes, server, members };

@@ -33,7 +33,6 @@ use crate::{
         applied::{AppliedState, MalformedLastApplied},
         flusher::Flusher,
         snapshot::{ExportError, Outgoing, Received, SnapshotDir},
-        transfers::{RETENTION_MAX, Transfers},
     },
     fatal::Failure,
     log::{landmarks::Landmarks, log_store::LogStore},
@@ -42,8 +41,6 @@ use crate::{
     types::{Entry, LogId, MalformedBatch, Payload, SnapshotMeta, StoredMembership, TypeConfig},
 };
 
-/// Interval between checks for whether snapshot transfers still need the log.
-const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a removed member keeps serving.
 const REMOVAL_GRACE: Duration = Duration::from_secs(1);
 
@@ -241,11 +238,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder {
-            flusher: self.flusher.clone(),
-            log: self.log.clone(),
-            transfers: self.snapshots.transfers.clone(),
-        }
+        Builder { flusher: self.flusher.clone(), log: self.log.clone() }
     }
 
     async fn install_snapshot(
@@ -365,18 +358,12 @@ fn install(
 pub(crate) struct Builder {
     flusher: Flusher,
     log: LogStore,
-    transfers: Transfers,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for Builder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotData>> {
-        // The log is purged up to the returned snapshot, so wait for transfers that still need it.
-        let started = Instant::now();
-        while started.elapsed() < RETENTION_MAX && self.transfers.need_log(Instant::now()) {
-            tokio::time::sleep(TRANSFER_POLL_INTERVAL).await;
-        }
         let last_applied = self.flusher.sync().await;
         let fatal = self.log.fatal();
         let durable = AppliedState::from_last_applied(last_applied.as_ref())

@@ -1,26 +1,29 @@
-//! Bounds the log in bytes, and discards what interrupted snapshot transfers have left behind.
+//! Purges the log, and discards what interrupted snapshot transfers have left behind.
 //!
-//! openraft purges by the number of entries, but an entry is a batch of up to megabytes, and a start
-//! reads all that remain. Nothing is purged here that a member which responds still needs.
+//! The log is bounded in entries, as in etcd. But an entry is a batch of up to megabytes, and a start
+//! reads all that remain, so it is also bounded in bytes, as far as the members that respond allow.
+//!
+//! openraft's own purging is off: it could lower the target of a purge that is still pending.
 
 use std::{sync::Arc, time::Duration};
 
-use openraft::{Instant as _, LogIdOptionExt as _, async_runtime::WatchReceiver};
+use openraft::{Instant as _, LogIdOptionExt as _, RaftMetrics, async_runtime::WatchReceiver};
 use parking_lot::RwLock;
 use tokio::time::Instant;
 use tripod_storage::apply::StateMachine;
 
 use crate::{
+    Config,
     apply::{snapshot::SnapshotDir, transfers::RETENTION_MAX},
     lifecycle::Raft,
     log::log_store::LogStore,
+    types::TypeConfig,
 };
 
-const INTERVAL: Duration = Duration::from_secs(1);
-/// The log keeps this fraction of the store's size, so a snapshot costs at most so many times as much
-/// as the entries that it replaces...
+const INTERVAL: Duration = Duration::from_millis(250);
+/// The log keeps this fraction of the store's size, within the following numbers of segments. A
+/// snapshot then costs a bounded multiple of the entries that it replaces.
 const STORE_DIVISOR: u64 = 8;
-/// ...within these numbers of segments.
 const SEGMENTS_MIN: u64 = 2;
 const SEGMENTS_MAX: u64 = 16;
 /// From this fraction of a segment, the first entry goes. New members then get a snapshot, which
@@ -29,60 +32,58 @@ const FIRST_PURGE_DIVISOR: u64 = 4;
 /// A member that has been silent for this long no longer holds the log.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
+/// Returns the last index that the bound in bytes purges.
+fn index_by_size(
+    log: &LogStore,
+    metrics: &RaftMetrics<TypeConfig>,
+    store_bytes: u64,
+    segment_bytes: u64,
+) -> Option<u64> {
+    let bytes = (store_bytes / STORE_DIVISOR)
+        .clamp(SEGMENTS_MIN * segment_bytes, SEGMENTS_MAX * segment_bytes);
+    let first = || log.index_before(segment_bytes / FIRST_PURGE_DIVISOR).map(|_| 0);
+    let index = log.index_before(bytes).or_else(first)?.min(metrics.last_applied.index()?);
+    let responds = |id| {
+        let answered_at = metrics.heartbeat.as_ref().and_then(|it| it.get(id).copied()?);
+        answered_at.is_some_and(|at| at.elapsed() < SILENCE_MAX)
+    };
+    // A member that is further behind needs a snapshot anyway.
+    let followers = metrics.replication.iter().flatten();
+    let needed = followers.filter(|(id, matched)| responds(*id) && **matched >= metrics.purged);
+    Some(needed.filter_map(|(_, matched)| matched.index()).fold(index, u64::min))
+}
+
 /// Runs until Raft stops.
 pub(crate) async fn run(
+    config: Config,
     raft: Raft,
     log: LogStore,
     state: Arc<RwLock<StateMachine>>,
     snapshots: SnapshotDir,
-    segment_bytes: u64,
 ) {
-    // When a purge was last made, or possible.
-    let mut purged_at = Instant::now();
+    let mut held_since = Instant::now();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        if !snapshots.transfers.need_log(Instant::now()) {
-            purged_at = Instant::now();
-        }
         snapshots.expire().await;
-        let bytes = state.read().size_in_use_bytes() / STORE_DIVISOR;
-        let bytes = bytes.clamp(SEGMENTS_MIN * segment_bytes, SEGMENTS_MAX * segment_bytes);
-        let is_whole = || {
-            log.purged().is_none()
-                && log.index_before(segment_bytes / FIRST_PURGE_DIVISOR).is_some()
-        };
-        let Some(index) = log.index_before(bytes).or_else(|| is_whole().then_some(0)) else {
-            continue;
-        };
-        let (index, durable) = {
-            let (metrics, purged) = (raft.metrics(), log.purged());
-            let metrics = metrics.borrow_watched();
-            let responds = |id| {
-                let answered_at = metrics.heartbeat.as_ref().and_then(|it| it.get(id).copied()?);
-                answered_at.is_some_and(|at| at.elapsed() < SILENCE_MAX)
-            };
-            let followers = metrics.replication.iter().flatten();
-            let needed = followers.filter(|(id, matched)| responds(*id) && **matched >= purged);
-            let needed = needed.filter_map(|(_, matched)| matched.index());
-            let index = needed.fold(index, u64::min);
-            (metrics.last_applied.index().min(Some(index)), metrics.snapshot.index())
-        };
-        let Some(index) = index.filter(|index| Some(*index) > log.purged().index()) else {
-            continue;
-        };
         // Transfers that keep starting over must not hold the log forever.
-        if snapshots.transfers.need_log(Instant::now()) && purged_at.elapsed() < RETENTION_MAX {
+        if snapshots.transfers.need_log(Instant::now()) && held_since.elapsed() < RETENTION_MAX {
             continue;
         }
-        let mut triggered = Ok(());
-        if let Some(index) = durable.min(Some(index)).filter(|it| Some(*it) > log.purged().index())
+        held_since = Instant::now();
+        let store_bytes = state.read().size_in_use_bytes();
+        let (by_size, durable, purged) = {
+            let metrics = raft.metrics();
+            let metrics = metrics.borrow_watched();
+            let by_size = index_by_size(&log, &metrics, store_bytes, config.wal_segment_bytes);
+            (by_size, metrics.snapshot.index(), metrics.purged.index())
+        };
+        let by_count = durable.and_then(|index| index.checked_sub(config.snapshot_catchup_entries));
+        if let Some(index) = by_size.min(durable).max(by_count).filter(|it| Some(*it) > purged)
+            && raft.trigger().purge_log(index).await.is_err()
         {
-            (triggered, purged_at) = (raft.trigger().purge_log(index).await, Instant::now());
+            return;
         }
-        if durable < Some(index) {
-            triggered = raft.trigger().snapshot().await;
-        }
-        if triggered.is_err() {
+        if by_size > durable && raft.trigger().snapshot().await.is_err() {
             return;
         }
     }
