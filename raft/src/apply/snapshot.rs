@@ -184,7 +184,7 @@ impl SnapshotDir {
     pub(crate) fn recover(&self, engine: &Arc<dyn Engine>) -> Result<(), Error> {
         let files = self.disk.list().map_err(self.io_error("list", ""))?;
         if files.iter().any(|name| name == INSTALL_FILE) {
-            tracing::warn!("snapshot installation was interrupted; installing it again");
+            tracing::info!("installing a snapshot that was received before this start");
             self.import(engine)?;
             self.finish()?;
         }

@@ -34,6 +34,9 @@ use crate::{
 const NEARBY_WAIT_MAX: Duration = Duration::from_secs(10);
 const NEARBY_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Pause after a snapshot could not be written.
+const WRITE_BACKOFF: Duration = Duration::from_secs(10);
+
 /// Starts or continues receiving a snapshot.
 pub(crate) async fn start_receiving(snapshots: &SnapshotDir) -> io::Result<Incoming> {
     let dir = snapshots.clone();
@@ -51,7 +54,16 @@ async fn write_chunk(
     }
     let written =
         snapshots.run_blocking(move || incoming.write_chunk(&frame.body).map(|()| incoming));
-    written.await?.map_err(io::Error::other)
+    let error = match written.await? {
+        Ok(incoming) => return Ok(incoming),
+        Err(error) => error,
+    };
+    if let tripod_storage::Error::Io { source, .. } = &error {
+        tracing::error!(error = %source, "failed to write a snapshot; check the disk and its free space");
+        // The sender would start over at once, and fill the link.
+        tokio::time::sleep(WRITE_BACKOFF).await;
+    }
+    Err(io::Error::other(error))
 }
 
 /// Decodes the last frame of a snapshot. The previous release sends no body, and ignores it.
