@@ -282,7 +282,6 @@ impl Client {
         &self.node
     }
 
-    #[cfg(test)]
     pub(crate) fn engine(&self) -> &Arc<dyn Engine> {
         &self.engine
     }

@@ -29,9 +29,6 @@ pub enum Failure {
     /// The member has committed entries that its leader lacks.
     #[error(transparent)]
     Diverged(Divergence),
-    /// The scrub has found corruption in the store. The next start repairs it from a peer.
-    #[error("{0}")]
-    CorruptStore(String),
     /// A disk error, a corrupt record or an unexpected exit of Raft.
     #[error("{0}")]
     Fault(String),

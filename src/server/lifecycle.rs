@@ -4,7 +4,6 @@
 use std::{fmt, pin::pin, time::Duration};
 
 use futures::future::OptionFuture;
-use tripod_raft::Failure;
 
 use super::{Dependencies, MEMBER_DIR, Member, StartError, dirs, supervisor::Supervisor};
 use crate::config::Config;
@@ -142,15 +141,14 @@ pub async fn run(
         let serve = async {
             host.started(&member).await?;
             state.send_replace(State::Serving);
-            std::future::pending().await
+            super::scrub::until_repair(member.client.node(), member.client.engine()).await;
+            member.transfer_leadership().await;
+            Ok(State::WaitingForRepair)
         };
         let fenced = OptionFuture::from(supervisor.as_ref().map(Supervisor::fenced));
         let next = tokio::select! {
-            error = serve => error,
-            failure = member.failed() => match failure {
-                Failure::CorruptStore(_) => Ok(State::WaitingForRepair),
-                failure => Err(StartError::Failed(failure)),
-            },
+            next = serve => next,
+            failure = member.failed() => Err(StartError::Failed(failure)),
             Some(epoch) = fenced => Ok(State::Fenced { epoch }),
             () = &mut stop => Ok(State::Stopped),
         };

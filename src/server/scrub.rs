@@ -2,13 +2,23 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
+use tripod_raft::{NodeId, RaftNode, Status};
 use tripod_storage::{
-    command::{AlarmAction, AlarmKind},
+    codec,
+    command::{AlarmAction, AlarmKind, Command},
     engine::{Engine, Scrubbed},
 };
 
-use crate::client::Client;
+/// ID of the leader RPC that lets one voter at a time stop for a repair.
+const CALL_REPAIR: u8 = 6;
+const GRANTED: &[u8] = b"1";
+/// The time in which a voter that got its turn has stopped, even from the previous leader.
+const TURN_TIME: Duration = Duration::from_secs(5);
+/// How far a voter that counts as up may lag, in entries.
+const LAG_ENTRIES_MAX: u64 = 1_000;
 
 /// The highest rate of reading, which takes 11 minutes for 10 GiB.
 const BYTES_PER_S: u64 = 16 << 20;
@@ -22,12 +32,12 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 const WAIT_INTERVAL: Duration = Duration::from_secs(1);
 const REMINDER_CHECKS: u64 = 60;
 
-/// Runs until dropped.
-pub(super) async fn run(client: Client, engine: Arc<dyn Engine>) {
+/// Returns once the member must restart, which replaces its corrupt store with a peer's snapshot.
+pub(super) async fn until_repair(node: &RaftNode, engine: &Arc<dyn Engine>) {
     loop {
         let (mut position, mut total_bytes, mut errors) = (0, 0, 0);
         loop {
-            let (engine, started) = (Arc::clone(&engine), Instant::now());
+            let (engine, started) = (Arc::clone(engine), Instant::now());
             let step = tokio::task::spawn_blocking(move || engine.scrub(position)).await;
             let Ok(Some(Scrubbed { next, bytes, error })) = step else { break };
             (position, total_bytes, errors) =
@@ -35,7 +45,12 @@ pub(super) async fn run(client: Client, engine: Arc<dyn Engine>) {
             let pause = Duration::from_micros(bytes * 1_000_000 / BYTES_PER_S);
             let pause = pause.max(PAUSE_FACTOR * started.elapsed());
             match error {
-                Some(error) if error.is_corruption() => repair(&client, error.to_string()).await,
+                Some(error) if error.is_corruption() => {
+                    let must_restart = wait_for_turn(node, &error.to_string()).await;
+                    if must_restart {
+                        return tracing::error!(%error, "the scrub has found corruption; restarting to repair the store");
+                    }
+                }
                 Some(error) => {
                     tracing::warn!(?error, "failed to verify a part of the store; check the disk")
                 }
@@ -55,53 +70,75 @@ pub(super) async fn run(client: Client, engine: Arc<dyn Engine>) {
     }
 }
 
-/// Stops the member, which then fetches a snapshot, once the other voters respond. A sole voter may
-/// have nobody to fetch from, and raises the `CORRUPT` alarm instead.
-async fn repair(client: &Client, error: String) {
-    let node = client.node();
+/// Waits until the cluster can do without this member. A sole voter may have nobody to fetch from, so
+/// it raises the `CORRUPT` alarm instead, and gets false.
+async fn wait_for_turn(node: &RaftNode, error: &str) -> bool {
     for check in 0.. {
         let status = node.status();
-        if status
-            .members
-            .iter()
-            .filter(|(_, it)| !it.is_learner)
-            .map(|(id, _)| *id)
-            .eq([status.node_id])
-        {
-            tracing::error!(
-                error,
-                "the store is corrupt, and this member will not start again unless a learner can repair it; \
-                 keep the keys that 'tripod ctl get' still returns, and restore a backup \
-                 (docs/operations.md#back-up-and-restore)"
-            );
-            let raise = client.set_alarm(AlarmAction::Activate, status.node_id, AlarmKind::Corrupt);
-            return drop(
-                raise.await.inspect_err(
-                    |error| tracing::warn!(%error, "failed to raise the CORRUPT alarm"),
-                ),
-            );
+        let voters = status.members.iter().filter(|(_, it)| !it.is_learner);
+        if voters.map(|(id, _)| *id).eq([status.node_id]) {
+            break;
         }
-        let voters =
-            status.members.iter().filter(|(id, it)| !it.is_learner && **id != status.node_id);
-        let down: Vec<_> = voters
-            .filter(|(id, _)| !node.is_reachable(**id))
-            .map(|(id, _)| format!("{id:x}"))
-            .collect();
-        if down.is_empty() || status.is_learner {
-            tracing::error!(
-                error,
-                "the scrub has found corruption; restarting to repair the store"
-            );
-            return node.stop_for_repair(error);
+        let turn = node.call_leader(CALL_REPAIR, codec::encode(&status.node_id).into());
+        if status.is_learner || turn.await.as_deref() == Ok(GRANTED) {
+            return true;
         }
         if check % REMINDER_CHECKS == 0 {
-            let down = down.join(", ");
             tracing::error!(
                 error,
-                down,
-                "the store is corrupt; its repair waits for the other voters, so start them"
+                "the store is corrupt; its repair waits for the other voters to be up to date, so start \
+                 them, or restart this member to repair it at once"
             );
         }
         sleep(WAIT_INTERVAL).await;
     }
+    tracing::error!(
+        error,
+        "the store is corrupt, and this member will not start again unless a learner can repair it; try \
+         'tripod snapshot save', and restore that or a backup (docs/operations.md#back-up-and-restore)"
+    );
+    let (action, member_id) = (AlarmAction::Activate, node.config().node_id);
+    if let Err(error) =
+        node.propose(Command::Alarm { action, member_id, alarm: AlarmKind::Corrupt }).await
+    {
+        tracing::warn!(%error, "failed to raise the CORRUPT alarm");
+    }
+    false
+}
+
+/// Returns whether all voters but `id` follow the leader with this `status`.
+fn are_others_up(status: &Status, id: NodeId, silence_max: Duration) -> bool {
+    let is_other = |other: &NodeId| ![id, status.node_id].contains(other);
+    status.members.iter().filter(|(other, it)| !it.is_learner && is_other(other)).all(
+        |(_, voter)| {
+            let index_min =
+                status.committed_index.saturating_sub(LAG_ENTRIES_MAX).max(status.purged_index);
+            voter.since_last_ack.is_some_and(|ago| ago < silence_max)
+                && voter.match_index >= Some(index_min)
+        },
+    )
+}
+
+/// Registers the leader's handler for [`CALL_REPAIR`].
+pub(super) fn register_handler(node: &RaftNode) {
+    // The term, and when its last turn was given or first asked for.
+    let (weak, last) = (node.downgrade(), Mutex::new((0, Instant::now())));
+    node.on_call(CALL_REPAIR, move |request| {
+        let is_granted =
+            weak.upgrade().zip(codec::decode(&request).ok()).is_some_and(|(node, id)| {
+                let (status, mut last) = (node.status(), last.lock());
+                let is_granted = last.0 == status.term
+                    && last.1.elapsed() >= TURN_TIME
+                    && are_others_up(&status, id, node.config().election_timeout() / 2);
+                if is_granted || last.0 != status.term {
+                    *last = (status.term, Instant::now());
+                }
+                is_granted
+            });
+        Box::pin(std::future::ready(if is_granted {
+            Bytes::from_static(GRANTED)
+        } else {
+            Bytes::new()
+        }))
+    });
 }

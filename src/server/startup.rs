@@ -132,7 +132,7 @@ impl StartingMember {
             limits,
             dispatcher,
             leases.clone(),
-            engine.clone(),
+            engine,
             auth.clone(),
         );
         let site_policy = Arc::new(durability::SitePolicy::new(config, layout.clone()));
@@ -140,6 +140,7 @@ impl StartingMember {
         let client = client.with_certificates(certificates.inventory.clone());
         let compaction = config.effective_auto_compaction();
         corruption::register_handler(&node);
+        super::scrub::register_handler(&node);
         let checks = corruption::Checks::from_config(config);
         let learners = named_peers(config, &config.initial_learners);
         let centers =
@@ -162,7 +163,6 @@ impl StartingMember {
                 tokio::task::spawn_local(leases.submitter().drive());
                 tokio::task::spawn_local(leases.run(task_client.with_default_durability()));
                 tokio::task::spawn_local(corruption::run(task_client.clone(), checks));
-                tokio::task::spawn_local(super::scrub::run(task_client.clone(), engine));
                 tokio::task::spawn_local(cluster_version::run(task_client.node().clone()));
                 tokio::task::spawn_local(auth.run());
                 tokio::task::spawn_local(task_v2.submitter().drive());

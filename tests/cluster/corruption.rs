@@ -223,29 +223,31 @@ async fn corrupt_store_is_repaired_from_peers() -> Result<()> {
     cluster.close()
 }
 
-/// Fills a store beyond what a start reads, and flips a bit in its oldest segment while `victim` is down.
-async fn corrupt_old_segment(cluster: &mut Cluster, victim: usize) -> Result<i64> {
+/// Fills a store beyond what a start reads, stops the `victims`, and flips a bit in their oldest segments.
+async fn corrupt_old_segments(cluster: &mut Cluster, victims: &[usize]) -> Result<i64> {
     let client = cluster.members[0].client();
     for number in 0..90 {
         client.put(format!("key{number}"), vec![b'x'; 1 << 20]).await?;
     }
     let revision = client.revision().await?;
     cluster.wait_consistent(revision).await?;
-    cluster.members[victim].stop()?;
-    let store = cluster.members[victim].data_dir.join("member/store");
-    let digest =
-        files(&store)?.into_iter().find(|it| it.extension().is_some_and(|it| it == "digest"));
-    corrupt(
-        &digest.context("no segment has a digest")?.with_extension("wal"),
-        Corruption::Flip(500),
-    )?;
+    for &victim in victims {
+        cluster.members[victim].stop()?;
+        let store = cluster.members[victim].data_dir.join("member/store");
+        let digest =
+            files(&store)?.into_iter().find(|it| it.extension().is_some_and(|it| it == "digest"));
+        corrupt(
+            &digest.context("no segment has a digest")?.with_extension("wal"),
+            Corruption::Flip(500),
+        )?;
+    }
     Ok(revision)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scrub_repairs_a_running_member_once_the_others_are_up() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(3)?).await?;
-    let revision = corrupt_old_segment(&mut cluster, 1).await?;
+    let revision = corrupt_old_segments(&mut cluster, &[1]).await?;
     cluster.members[2].kill()?;
     cluster.members[1].start()?;
     let has_logged = async |cluster: &Cluster, text: &str| {
@@ -263,9 +265,34 @@ async fn scrub_repairs_a_running_member_once_the_others_are_up() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scrub_repairs_two_members_one_after_the_other() -> Result<()> {
+    let mut cluster = Cluster::start(Options::candidate(3)?).await?;
+    let revision = corrupt_old_segments(&mut cluster, &[1, 2]).await?;
+    cluster.start_stopped().await?;
+    let time_of = async |cluster: &Cluster, member: usize, text: &str| {
+        let find = || async {
+            let log = cluster.members[member].log();
+            let line = log.lines().find(|line| line.contains(text)).context("not yet")?;
+            Ok(serde_json::from_str::<serde_json::Value>(line)?["ts"].to_string())
+        };
+        wait::eventually(text, START_TIMEOUT, find).await
+    };
+    let mut repairs = Vec::new();
+    for member in [1, 2] {
+        let start = time_of(&cluster, member, "restarting to repair").await?;
+        repairs.push((start, time_of(&cluster, member, "installing a snapshot").await?));
+        cluster.members[member].wait_healthy(START_TIMEOUT).await?;
+    }
+    repairs.sort();
+    ensure!(repairs[0].1 < repairs[1].0, "{repairs:?}");
+    cluster.wait_consistent(revision).await?;
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scrub_of_a_single_member_raises_the_alarm() -> Result<()> {
     let mut cluster = Cluster::start(Options::candidate(1)?).await?;
-    corrupt_old_segment(&mut cluster, 0).await?;
+    corrupt_old_segments(&mut cluster, &[0]).await?;
     cluster.members[0].start()?;
     let client = cluster.members[0].client();
     wait::eventually("writes are rejected", START_TIMEOUT, || async {

@@ -49,16 +49,6 @@ impl RaftNode {
         is_joining(metrics.membership_config.membership(), self.inner.config.node_id)
     }
 
-    /// Returns whether member `id` has answered this member's last probe.
-    pub fn is_reachable(&self, id: NodeId) -> bool {
-        self.inner.shared.counters.peers.get(id).is_reachable()
-    }
-
-    /// Stops this member with [`Failure::CorruptStore`](crate::Failure::CorruptStore).
-    pub fn stop_for_repair(&self, cause: String) {
-        self.inner.fatal.report_failure(&crate::Failure::CorruptStore(cause));
-    }
-
     /// Returns whether this member's last two small or large probes of the peer port of member `id` have
     /// failed. That takes up to eight seconds, and a recovery shows within five.
     pub fn fails_probes(&self, id: NodeId) -> bool {

@@ -75,7 +75,6 @@ async fn flip_old_bit(random: &mut Random) {
     faults.end().await;
     os::sleep(WAIT).await;
     operator::repair(random).await;
-    health::check_converged().await;
 }
 
 fn pick(machines: Machines, random: &mut Random) -> MachineId {

@@ -251,6 +251,7 @@ def upgrade(lab):
             useradd --password '*' deployer; chmod 644 /opt/key.pub
             echo 'deployer ALL=NOPASSWD: ALL' > /etc/sudoers.d/deployer""")
     # The previous release has no `apply`, so this build plays it, under a lower version. upgrade.py runs the real one.
+    # Only a debug build has its version in one piece.
     version = sh("./new --version").split()[1].encode()
     pathlib.Path("bin/tripod").write_bytes(pathlib.Path("new").read_bytes().replace(version, re.sub(rb"\d", b"0", version)))
     sh(f"""chmod +x bin/tripod; sed 's/User root/User deployer/' ssh_config > deployer_config
