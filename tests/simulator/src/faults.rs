@@ -362,7 +362,8 @@ impl Fault {
                         let dirs = [&dirs[..1], &dirs[1..], &dirs[..]]
                             [self.random.weighted(&[60, 25, 15])];
                         let flip = |dir: &&str| {
-                            let (name, at) = disk.flip_bit(dir, &mut self.random)?;
+                            // The tail is the hardest to tell from a torn write.
+                            let (name, at) = disk.flip_bit(dir, 70, &mut self.random)?;
                             Some(format!("in {dir}/{name} at {at} "))
                         };
                         dirs.iter().filter_map(flip).reduce(|a, b| a + &b)

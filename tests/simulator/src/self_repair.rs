@@ -67,7 +67,7 @@ async fn flip_old_bit(random: &mut Random) {
     member::kill(id);
     let flipped = os::with(|kernel| {
         kernel.machines[id].disk.write_back();
-        kernel.machines[id].disk.flip_bit("/data/member/store", random)
+        kernel.machines[id].disk.flip_bit("/data/member/store", 0, random)
     });
     note(format_args!("{} has a flipped bit in {flipped:?}", scenario().hosts[id].name));
     planned::disturb(&mut faults, random).await;

@@ -200,12 +200,18 @@ impl Disk {
     }
 
     /// Flips a bit among the data of a log segment in `dir`. Returns the file and the offset.
-    pub(crate) fn flip_bit(&mut self, dir: &str, random: &mut Random) -> Option<(String, u64)> {
+    /// It prefers the last segment with a chance of `tail_percent`.
+    pub(crate) fn flip_bit(
+        &mut self,
+        dir: &str,
+        tail_percent: usize,
+        random: &mut Random,
+    ) -> Option<(String, u64)> {
         let files = self.entries(self.find(ROOT, dir).ok()?);
         let files = files.filter(|(name, _)| name.ends_with(".wal"));
         let files: Vec<_> = files.map(|(name, inode)| (name.to_owned(), inode)).collect();
-        // The tail is the hardest to tell from a torn write.
-        let chosen = if random.chance(70) { files.len() } else { 1 + random.below(files.len()) };
+        let chosen =
+            if random.chance(tail_percent) { files.len() } else { 1 + random.below(files.len()) };
         let (name, inode) = files.get(chosen.checked_sub(1)?)?.clone();
         let Inode { cached, durable, written_to, .. } = &mut self.inodes[inode];
         let at = written_to.checked_sub(log_uniform(random, 16, (*written_to).max(16)))?;
