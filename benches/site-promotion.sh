@@ -1,6 +1,6 @@
 #!/bin/bash
 # Measures a promotion and a failback of the example deployment with a large store: the time from `promote` to the first
-# write, and the longest write pause during `failback`. All seven members share this machine.
+# write and what it reads, and the longest write pause during `failback` and its snapshots. All seven members share this machine.
 #
 #   benches/site-promotion.sh [MEGABYTES] [BINARY]      default: 1000 MB in 16 kB values, target/release/tripod
 #
@@ -40,7 +40,10 @@ retry "$binary" center status
 
 "$binary" center fail shanghai
 retry "$binary" center promote remote --dry-run
+read_megabytes() { for member in $(pgrep --parent $pid); do cat /proc/$member/io; done | awk '/^rchar/ { sum += $2 } END { print int(sum / 1e6) }'; }
+before=$(read_megabytes)
 "$binary" center promote remote --confirm beijing | grep '^\['
+echo "the members have read $(($(read_megabytes) - before)) MB"
 "$binary" center heal
 retry "$binary" center failback --dry-run
 
@@ -60,3 +63,6 @@ while failback.poll() is None:
 print(f"longest write pause during failback: {max(longest, time.monotonic() - last):.2f} s")
 sys.exit(failback.returncode)
 PYTHON
+for message in 'sent database snapshot' 'fetched snapshot from a nearby member'; do
+  echo "$message: $(cat tripod-centers/*/*.log | grep -c "$message") times"
+done
