@@ -25,7 +25,7 @@ pub(crate) const EFFECTS: [&str; 8] = [
     "forgotten promotions protected",
     "directories set aside",
     "second clusters prevented",
-    "repairs after a scrub",
+    "corrupt stores found after the start",
 ];
 /// The age from which the peers must notice a copy of a directory.
 const COPY_AGE: Time = 10 * SECOND;
