@@ -64,5 +64,5 @@ print(f"longest write pause during failback: {max(longest, time.monotonic() - la
 sys.exit(failback.returncode)
 PYTHON
 for message in 'sent database snapshot' 'fetched snapshot from a nearby member'; do
-  echo "$message: $(cat tripod-centers/*/*.log | grep -c "$message") times"
+  echo "$message: $(cat tripod-centers/*/log | grep -c "$message") times"
 done
