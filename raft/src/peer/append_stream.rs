@@ -30,8 +30,7 @@ use tripod_storage::codec;
 use crate::{
     metrics::PeerMetrics,
     peer::{
-        link::{LinkError, Pipeline, malformed},
-        probe::DISTANT_ROUND_TRIP,
+        link::{DISTANT_ROUND_TRIP, LinkError, Pipeline, malformed},
         wire::{self, AppendRequest, transfer_time},
     },
     types::{LogId, NodeId, Payload, TypeConfig, Vote},

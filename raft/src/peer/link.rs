@@ -40,6 +40,9 @@ use crate::{
     versions::Versions,
 };
 
+/// From this round-trip time, it pays not to wait for one response before sending the next request.
+pub(crate) const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(5);
+
 /// Timeout for connecting, including the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 

@@ -17,7 +17,7 @@ use crate::{
     lifecycle::Raft,
     metrics::Latencies,
     peer::{
-        link::{LinkError, SharedLink},
+        link::{DISTANT_ROUND_TRIP, LinkError, SharedLink},
         link_test,
         network::Network,
         transport::Lane,
@@ -34,9 +34,6 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// More than an Ethernet packet holds. A path with a wrong MTU would carry probes and heartbeats, but
 /// no large entry.
 const LARGE_PROBE_BYTES: usize = 1_500;
-
-/// From this round-trip time, it pays not to wait for one response before sending the next request.
-pub(crate) const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(5);
 
 /// Probes until dropped.
 pub(crate) async fn run(

@@ -20,8 +20,7 @@ use super::Client;
 use crate::{
     apply::snapshot::{ExportError, Outgoing, Reply, SnapshotBegin},
     peer::{
-        link::Pipeline,
-        probe::DISTANT_ROUND_TRIP,
+        link::{DISTANT_ROUND_TRIP, Pipeline},
         wire::{self, kind, transfer_time},
     },
     types::{TypeConfig, Vote},

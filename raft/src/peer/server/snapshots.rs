@@ -22,7 +22,7 @@ use crate::{
     },
     log::landmarks::Landmarks,
     peer::{
-        probe::DISTANT_ROUND_TRIP,
+        link::DISTANT_ROUND_TRIP,
         transport::Lane,
         wire::{self, Frame, FrameReader, kind},
     },
