@@ -280,7 +280,8 @@ fn incremental_hash_ignores_concurrent_changes() {
     assert_eq!((got, steps), (want, 24));
     drop(hash);
     while machine.compact_step(1000).unwrap() {}
-    assert_eq!(machine.keys_count(), 40 - 23, "deletes below the compact revision are gone");
+    // The last six deletes are at or above the compact revision.
+    assert_eq!(machine.keys_count(), 40 - (steps - 6), "earlier deletes are gone");
 }
 
 /// Runs a long workload with real block sizes: many keys, compactions and sparse blocks to merge.
