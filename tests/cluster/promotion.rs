@@ -206,8 +206,9 @@ fn empty_members_found_no_cluster_while_a_learner_is_down() -> Result<()> {
     }
     sites.start(&empty)?;
     let waits_for_r3 = |it: &str| it.contains("start r3, or run");
-    sites
-        .wait(&empty, "the reason", |report| report.join_error.as_deref().is_some_and(waits_for_r3))
+    sites.wait(&EAST, "the reason", |it| it.join_error.as_deref().is_some_and(waits_for_r3))?;
+    // The learners already wait for the rest of their site.
+    sites.wait(&empty, "no ID", |it| it.phase == Phase::Waiting && it.member_id == 0)
 }
 
 #[test]
