@@ -7,7 +7,8 @@
 //! Two checks run before openraft sees a request:
 //! - the log IDs in the request must fit into one log with the last committed entry;
 //! - a new leader is asked for its entry at that index. A forgotten vote can give two leaders the
-//!   same term, and their entries then have equal IDs but different contents.
+//!   same term, and their entries then have equal IDs but different contents. If the log continues
+//!   in a later term, one of those entries is compared too, since openraft would keep and apply it.
 //!
 //! A member also stops if its own leader is gone, and another one has won the same term.
 //!
@@ -16,7 +17,8 @@
 //!
 //! A leader that has purged that index sends a snapshot, whose [`Landmarks`] are compared instead.
 //!
-//! Not detected: a reused term, if the leader sends entries but cannot be dialed. A leader of the
+//! Not detected: a reused term, if the leader sends entries but cannot be dialed, or if its first
+//! batch is more than [`TAIL_ENTRIES_MAX`] entries after the committed one. A leader of the
 //! previous release cannot be asked, so only the first check applies to it.
 
 use std::{
@@ -57,6 +59,8 @@ const HOLD_MAX: Duration = Duration::from_millis(250);
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay between its attempts.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
+/// How many entries after the committed one are searched for a batch of a later term.
+const TAIL_ENTRIES_MAX: usize = 16;
 
 /// What a log has at one index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,6 +79,22 @@ fn entry_at(log: &LogStore, index: u64) -> EntryAt {
     }
     let Ok(Some(entry)) = log.entry(index) else { return EntryAt::Unknown };
     EntryAt::Found { term: entry.log_id.leader_id.term, batch: batch_id(&entry) }
+}
+
+/// Returns the index and content of the first batch after `committed` that has a later term.
+fn later_batch(log: &LogStore, committed: LogId) -> Option<(u64, EntryAt)> {
+    let is_later = |term| term > committed.leader_id.term;
+    let last = log.last_log_id().filter(|last| is_later(last.leader_id.term))?;
+    let tail = (committed.index + 1..=last.index).take(TAIL_ENTRIES_MAX);
+    tail.map(|index| (index, entry_at(log, index)))
+        .find(|(_, it)| matches!(it, EntryAt::Found { term, batch: Some(_) } if is_later(*term)))
+}
+
+/// Returns whether two entries at one index have the same term, but come from different leaders.
+fn is_term_reused(local: EntryAt, leader: EntryAt) -> bool {
+    use EntryAt::Found;
+    matches!((local, leader), (Found { term: a, .. }, Found { term: b, .. }) if a == b)
+        && local != leader
 }
 
 /// Returns the leader's side of the comparison.
@@ -269,9 +289,10 @@ impl PeerServer {
         deadline: Instant,
     ) -> Option<bool> {
         let (leader, local) = (vote.leader_id.voted_for, entry_at(&self.log, committed.index));
-        let index = codec::encode(&committed.index);
-        let request = |id| wire::encode_frame(kind::CALL, id, &[&[CALL_ENTRY_AT], &index]);
+        let (mut later, mut uncommitted) = (later_batch(&self.log, committed), None);
         while Instant::now() < deadline {
+            let index = codec::encode(&uncommitted.map_or(committed.index, |(index, _)| index));
+            let request = |id| wire::encode_frame(kind::CALL, id, &[&[CALL_ENTRY_AT], &index]);
             if self.raft.metrics().borrow_watched().current_term > vote.leader_id.term {
                 return Some(false);
             }
@@ -289,9 +310,17 @@ impl PeerServer {
                     continue;
                 }
             };
-            if differs(committed, local, entry) {
+            let conflicts = match uncommitted {
+                None => differs(committed, local, entry),
+                Some((_, local)) => is_term_reused(local, entry),
+            };
+            if conflicts {
                 self.stop_diverged(vote, committed);
                 return Some(false);
+            }
+            uncommitted = later.take();
+            if uncommitted.is_some() {
+                continue;
             }
             *self.agreeing_leader.lock() = Some(vote);
             return Some(true);
