@@ -1,9 +1,11 @@
 #!/bin/bash
 # Measures a promotion and a failback of the example deployment with a large store: the time from `promote` to the first
-# write and what it reads, and the longest write pause during `failback` and its snapshots. All seven members share this machine.
+# write and what it reads, and the longest write pause during `failback`, its snapshots and the bytes that leave the remote site.
+# All seven members share this machine.
 #
-#   benches/site-promotion.sh [MEGABYTES] [BINARY]      default: 1000 MB in 16 kB values, target/release/tripod
+#   benches/site-promotion.sh [MEGABYTES] [BINARY]      default: 1000 MB, target/release/tripod
 #
+# The data is in values of 100 kB, which do not compress. There are also 1,000 small keys per MB.
 # Requires root, and about twelve times that much disk space.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -31,10 +33,11 @@ retry() {
 "$binary" center up city.yaml >up.log 2>&1 &
 pid=$!
 retry "$binary" center status
-keys=$((megabytes * 1000 / 16))
-echo "writing $keys values of 16 kB"
-"$binary" bench --endpoints http://10.81.1.1:2379 --clients 32 --rate 1000 --warmup 0 --sequential --no-verify \
-  --value-size 16000 --key-space $keys --total $keys >/dev/null
+# Usage: load KEYS FLAG...
+load() { "$binary" bench --endpoints http://10.81.1.1:2379 --warmup 0 --sequential --no-verify --key-space "$1" --total "$@" >/dev/null; }
+echo "writing $((megabytes * 1000)) small values, and $((megabytes * 10)) of 100 kB"
+load $((megabytes * 1000)) --clients 256 --value-size 32
+load $((megabytes * 10)) --clients 8 --rate 200 --value-size 100000
 retry "$binary" ctl --endpoints http://10.81.1.1:2379 put --durability site last value
 retry "$binary" center status
 
@@ -46,6 +49,14 @@ before=$(read_megabytes)
 echo "the members have read $(($(read_megabytes) - before)) MB"
 "$binary" center heal
 retry "$binary" center failback --dry-run
+
+# Includes the traffic inside the remote site.
+sent_megabytes() {
+  for member in $(pgrep --parent $pid); do
+    if grep -B1 'host LOCAL' /proc/$member/net/fib_trie | grep -F 10.81.3. >/dev/null; then cat /proc/$member/net/dev; fi
+  done | awk '$1 == "wan:" { sum += $10 } END { print int(sum / 1e6) }'
+}
+before=$(sent_megabytes)
 
 # One client writes through the remote voter until the failback has ended.
 python3 - "$binary" <<'PYTHON'
@@ -63,6 +74,7 @@ while failback.poll() is None:
 print(f"longest write pause during failback: {max(longest, time.monotonic() - last):.2f} s")
 sys.exit(failback.returncode)
 PYTHON
+echo "the remote members have sent $(($(sent_megabytes) - before)) MB"
 for message in 'sent database snapshot' 'fetched snapshot from a nearby member'; do
   echo "$message: $(cat tripod-centers/*/log | grep -c "$message") times"
 done
