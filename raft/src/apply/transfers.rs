@@ -112,7 +112,22 @@ impl Drop for Transfer {
 
 #[cfg(test)]
 mod tests {
+    use tripod_storage::codec;
+
     use super::*;
+
+    #[test]
+    fn transfer_starts_over_after_a_time_without_progress() {
+        let (transfers, start) = (Transfers::default(), Instant::now());
+        let at = |main: Revision| -> Progress {
+            codec::decode(&codec::encode(&(1_u64, "", 0_i64, (main, 0_u32), 0_u32))).unwrap()
+        };
+        assert!(transfers.advances(2, &at(5), start));
+        assert!(transfers.advances(2, &at(5), start + STUCK_TIME / 2));
+        assert!(transfers.advances(3, &at(5), start + STUCK_TIME), "another member");
+        assert!(!transfers.advances(2, &at(5), start + STUCK_TIME));
+        assert!(transfers.advances(2, &at(6), start + STUCK_TIME));
+    }
 
     #[test]
     fn log_is_retained_during_transfer_and_catch_up() {
