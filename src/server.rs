@@ -251,11 +251,13 @@ impl Member {
             let (config, dependencies, joined) =
                 (config.clone(), dependencies.clone(), joined.take());
             let (transport, tls) = (Arc::clone(&transport), tls.clone());
+            let recovery = recovery.clone();
             let opened = tokio::task::spawn_blocking(move || {
                 StartingMember::open(
                     &config,
                     dependencies,
                     joined,
+                    recovery.and_then(|recovery| recovery.files.lock().take()),
                     transport,
                     tls.as_ref(),
                     dir_lock,

@@ -95,11 +95,11 @@ struct Running {
     members: Members,
 }
 
-/// Opens storage and starts the threads.
+/// Opens storage and starts the threads. `loaded` is the state in `engine`, if it is at hand.
 pub(crate) fn start(
     config: &Config,
     bootstrap: Bootstrap,
-    engine: Arc<dyn Engine>,
+    (engine, loaded): (Arc<dyn Engine>, Option<StateMachine>),
     transport: Arc<dyn PeerTransport>,
     fatal: Fatal,
 ) -> Result<Started, Error> {
@@ -115,9 +115,10 @@ pub(crate) fn start(
         )));
     }
     log.claim(config.cluster_id, config.node_id)?;
-    snapshots.recover(&engine).map_err(Error::from_state_error)?;
-    let state = StateMachine::open(engine.clone(), config.state.clone())
-        .map_err(Error::from_state_error)?;
+    let is_replaced = snapshots.recover(&engine).map_err(Error::from_state_error)?;
+    let load = || StateMachine::open(engine.clone(), config.state.clone());
+    let state = loaded.filter(|_| !is_replaced).map_or_else(load, Ok);
+    let state = state.map_err(Error::from_state_error)?;
     let versions = Arc::new(Versions::new(config));
     versions.advance(state.cluster_version())?;
     preflight::check(config, &bootstrap, &log, state.last_applied())?;

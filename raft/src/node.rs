@@ -103,6 +103,31 @@ impl RaftNode {
         transport: Arc<dyn PeerTransport>,
         fatal: FatalHook,
     ) -> Result<Self, Error> {
+        Self::launch(config, bootstrap, (engine, None), transport, fatal)
+    }
+
+    /// Like [`RaftNode::start`], but continues with a `state` that is in memory already, instead of
+    /// loading it. It must equal what its engine has synced; see [`StateMachine::reopen`].
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub fn resume(
+        config: Config,
+        bootstrap: Bootstrap,
+        state: StateMachine,
+        transport: Arc<dyn PeerTransport>,
+        fatal: FatalHook,
+    ) -> Result<Self, Error> {
+        Self::launch(config, bootstrap, (state.engine().clone(), Some(state)), transport, fatal)
+    }
+
+    fn launch(
+        config: Config,
+        bootstrap: Bootstrap,
+        store: (Arc<dyn Engine>, Option<StateMachine>),
+        transport: Arc<dyn PeerTransport>,
+        fatal: FatalHook,
+    ) -> Result<Self, Error> {
         config.validate()?;
         let fatal = Fatal::new(fatal);
         let Started {
@@ -118,7 +143,7 @@ impl RaftNode {
             jobs,
             stop,
             thread,
-        } = consensus::start(&config, bootstrap, engine, transport, fatal.clone()).inspect_err(
+        } = consensus::start(&config, bootstrap, store, transport, fatal.clone()).inspect_err(
             |error| {
                 // The disk may be full.
                 if let (Error::Io { .. } | Error::Storage(_), Ok(dir)) =

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use tripod_raft::{
     Bootstrap, Config as RaftConfig, Failure, FatalHook, config::REQUEST_BYTES_LIMIT,
 };
-use tripod_storage::engine::Engine;
+use tripod_storage::{apply::StateMachine, engine::Engine};
 
 use super::{
     Dependencies, MEMBER_DIR, Member, StartError,
@@ -51,6 +51,7 @@ impl StartingMember {
         config: &Config,
         Dependencies { engine: kind, platform, state, .. }: Dependencies,
         joined: Option<Joined>,
+        loaded: Option<StateMachine>,
         transport: Arc<TcpTransport>,
         tls: Option<&Arc<dyn PeerSecurity>>,
         dir_lock: fs::File,
@@ -83,7 +84,7 @@ impl StartingMember {
         let options = config.store_options;
         let starter =
             store::RaftStarter { raft, options, bootstrap, initial_members, transport, fatal };
-        let (node, engine) = starter.run(kind, &state)?;
+        let (node, engine) = starter.run(kind, loaded, &state)?;
         let node = RaftGuard { node, dir_lock: Some(dir_lock) };
         for listener in listeners {
             peer::serve(&node, listener, peers::timeouts(config))?;

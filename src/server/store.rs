@@ -7,7 +7,10 @@ use tripod_raft::{
     Bootstrap, Config as RaftConfig, Error as RaftError, FatalHook, NodeId, Peer, PeerTransport,
     RaftNode, fetch_snapshot, replace_log,
 };
-use tripod_storage::engine::{DiskEngine, DiskOptions, Engine, MemoryEngine};
+use tripod_storage::{
+    apply::StateMachine,
+    engine::{DiskEngine, DiskOptions, Engine, MemoryEngine},
+};
 
 use super::{EngineKind, StartError, State, identity};
 
@@ -28,14 +31,15 @@ pub(super) struct RaftStarter {
 }
 
 impl RaftStarter {
-    /// Opens the store and starts Raft. If the store or the log is corrupt, first fetches a snapshot
+    /// Opens the store, unless it is `loaded`, and starts Raft. If the store or the log is corrupt, first fetches a snapshot
     /// from a peer. Blocks. It can be repeated after [`RaftError::NoSnapshot`].
     pub(super) fn run(
         self,
         kind: EngineKind,
+        loaded: Option<StateMachine>,
         state: &watch::Sender<State>,
     ) -> Result<(RaftNode, Arc<dyn Engine>), StartError> {
-        let (detail, is_log_lost) = match self.try_start(kind) {
+        let (detail, is_log_lost) = match self.try_start(kind, loaded) {
             Err(RaftError::CorruptState(detail)) => (detail, false),
             Err(RaftError::LostLog(detail)) => (detail, true),
             Err(error @ RaftError::ForeignLog { .. }) => {
@@ -64,7 +68,7 @@ impl RaftStarter {
         }
         // The snapshot is staged durably, so the corrupt store can be removed.
         remove(&self.raft.data_dir.join(DIR))?;
-        Ok(self.try_start(kind)?)
+        Ok(self.try_start(kind, None)?)
     }
 
     fn engine(&self, kind: EngineKind) -> Result<Arc<dyn Engine>, RaftError> {
@@ -74,10 +78,19 @@ impl RaftStarter {
         }
     }
 
-    fn try_start(&self, kind: EngineKind) -> Result<(RaftNode, Arc<dyn Engine>), RaftError> {
-        let engine = self.engine(kind)?;
+    fn try_start(
+        &self,
+        kind: EngineKind,
+        loaded: Option<StateMachine>,
+    ) -> Result<(RaftNode, Arc<dyn Engine>), RaftError> {
         let (raft, bootstrap) = (self.raft.clone(), self.bootstrap.clone());
         let (transport, fatal) = (self.transport.clone(), self.fatal.clone());
+        if let Some(state) = loaded {
+            tracing::info!(revision = state.revision(), "continuing with the store in memory");
+            let engine = state.engine().clone();
+            return Ok((RaftNode::resume(raft, bootstrap, state, transport, fatal)?, engine));
+        }
+        let engine = self.engine(kind)?;
         let node = RaftNode::start(raft, bootstrap, engine.clone(), transport, fatal)?;
         Ok((node, engine))
     }

@@ -144,7 +144,7 @@ impl Supervisor {
     pub(super) async fn close(&mut self) {
         self.close_standby().await;
         let wait = |recovery: &Recovery| {
-            drop(recovery.files.lock());
+            *recovery.files.lock() = None;
             Ok::<_, StartError>(())
         };
         let _ = self.recovery.blocking(wait).await;
@@ -159,26 +159,33 @@ impl Supervisor {
         }
     }
 
-    /// Closes the store of a stopped member. Its log is summarized first, which saves loading the
-    /// store again in the middle of a promotion.
+    /// Closes the store of a stopped member. A fenced one keeps it instead, and summarizes its log,
+    /// so that a promotion takes no longer with a large store.
     async fn release(&self) -> Result<(), StartError> {
         let Some(state::Running { node, engine }) = self.recovery.detach() else { return Ok(()) };
         // An interrupted installation leaves the state in memory behind the one on disk.
         let is_current = !node.is_installing_snapshot();
+        let is_flushed = !node.has_failed();
         let state = node.state_handle();
         drop(node);
         wait_until_unique(&state).await?;
         let summarize = move |recovery: &Recovery| {
-            let state = Arc::<RwLock<StateMachine>>::into_inner(state).filter(|_| is_current);
-            if let Some(state) = state.filter(|_| recovery.needs_summary()) {
-                recovery.set_summary(data::summarize(&recovery.config, Some(&state.read())));
+            let state = Arc::into_inner(state).map(RwLock::into_inner);
+            let mut state = state.filter(|_| is_current && recovery.needs_summary());
+            if state.is_some() {
+                recovery.set_summary(data::summarize(&recovery.config, &mut state));
             }
-            Ok::<_, StartError>(())
+            Ok::<_, StartError>(state.filter(|_| is_flushed))
         };
-        self.recovery.blocking(summarize).await?;
-        wait_until_unique::<dyn Engine>(&engine).await?;
-        let close = move |_: &Recovery| {
+        let kept = self.recovery.blocking(summarize).await?;
+        let engine = kept.is_none().then_some(engine);
+        if let Some(engine) = engine.as_ref().or(kept.as_ref().map(StateMachine::engine)) {
+            wait_until_unique::<dyn Engine>(engine).await?;
+        }
+        let close = move |recovery: &Recovery| {
             drop(engine);
+            // If this fails, the next start loads the store, and reports any lasting fault.
+            *recovery.files.lock() = kept.and_then(StateMachine::reopen);
             Ok(())
         };
         self.recovery.blocking(close).await

@@ -171,6 +171,14 @@ pub trait Engine: std::fmt::Debug + Send + Sync + 'static {
     /// afterward, and reads may fail.
     fn close(&self) {}
 
+    /// Undoes [`Engine::close`] without reading the files, which must not have changed meanwhile.
+    ///
+    /// # Errors
+    /// Fails if a write had failed, or if the directory is locked.
+    fn reopen(&self) -> Result<(), Error> {
+        Ok(())
+    }
+
     /// Creates an empty engine that can be populated while this one is in use, and then replace it.
     ///
     /// # Errors

@@ -162,6 +162,10 @@ impl History {
         (self.block_bytes + self.builder.bytes()).saturating_sub(self.live_bytes)
     }
 
+    pub(crate) fn engine(&self) -> &Arc<dyn Engine> {
+        &self.engine
+    }
+
     /// Switches to `engine`, which must contain the same blocks.
     pub(crate) fn set_engine(&mut self, engine: Arc<dyn Engine>) {
         self.engine = engine;

@@ -100,6 +100,9 @@ pub struct WalEntry {
     pub payload: Bytes,
 }
 
+/// Why a log that has not failed rejects operations.
+const CLOSED: &str = "the log is closed";
+
 /// A write-ahead log. It has a single owner and no internal locking.
 #[derive(Debug)]
 pub struct Wal {
@@ -352,9 +355,21 @@ impl Wal {
 
     /// Releases the directory lock. Unsynced data may be lost, and all later operations fail.
     pub fn close(&mut self) {
-        self.failed.get_or_insert_with(|| "the log is closed".to_owned());
+        self.failed.get_or_insert_with(|| CLOSED.to_owned());
         self.pool.wait_for_preallocation();
         self.lock = None;
+    }
+
+    /// Undoes [`Wal::close`] without reading the files, which must not have changed meanwhile.
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] if the log had failed, or if its directory is locked.
+    pub(crate) fn reopen(&mut self, disk: &dyn Disk) -> Result<(), Error> {
+        if self.failed.as_deref() == Some(CLOSED) {
+            self.lock = Some(disk.lock().map_err(|source| lock_error(disk, source))?);
+            self.failed = None;
+        }
+        self.check_not_failed()
     }
 }
 

@@ -169,6 +169,10 @@ fn leader_without_a_quorum_does_not_prevent_promotion() -> Result<()> {
     sites.kill(&others)?;
     sites.wait_leaderless(&WEST)?;
     sites.run(PROMOTE)?;
+    // Loading the store again would take time for each key.
+    for name in WEST {
+        ensure!(sites.member(name).log().contains("continuing with the store in memory"), "{name}");
+    }
     sites.ctl("r1", "put promoted yes").map(drop)
 }
 

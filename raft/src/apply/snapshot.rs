@@ -181,14 +181,16 @@ impl SnapshotDir {
     }
 
     /// Completes an installation that a crash interrupted. Call this before using the engine.
-    pub(crate) fn recover(&self, engine: &Arc<dyn Engine>) -> Result<(), Error> {
+    /// Returns whether there was one.
+    pub(crate) fn recover(&self, engine: &Arc<dyn Engine>) -> Result<bool, Error> {
         let files = self.disk.list().map_err(self.io_error("list", ""))?;
-        if files.iter().any(|name| name == INSTALL_FILE) {
+        let is_pending = files.iter().any(|name| name == INSTALL_FILE);
+        if is_pending {
             tracing::info!("installing a snapshot that was received before this start");
             self.import(engine)?;
             self.finish()?;
         }
-        Ok(())
+        Ok(is_pending)
     }
 
     /// Imports the committed snapshot into `engine` and syncs it.

@@ -122,21 +122,21 @@ impl StoppedMember {
     }
 }
 
-/// Summarizes the member's log on top of `state`, or of the stored state.
-pub(super) fn summarize(config: &Config, state: Option<&StateMachine>) -> Summary {
-    let summarize = || {
+/// Summarizes the member's log on top of `state`, which is loaded first if it is `None`.
+pub(super) fn summarize(config: &Config, state: &mut Option<StateMachine>) -> Summary {
+    let mut summarize = || {
         let Some(member) = StoppedMember::open(config, None)? else { return Ok(None) };
-        Ok(Some(match state {
-            Some(state) => member.log.summarize(state)?,
-            None => member.log.summarize(&member.load_state()?)?,
-        }))
+        let loaded = state.take().map_or_else(|| member.load_state(), Ok)?;
+        let summary = member.log.summarize(&loaded)?;
+        *state = Some(loaded);
+        Ok(Some(summary))
     };
     summarize().map_err(|error: StartError| super::api::describe(&error))
 }
 
 pub(super) fn load_summary(recovery: &Recovery) -> Result<(), StartError> {
-    let _files = recovery.files.lock();
-    recovery.set_summary(match summarize(&recovery.config, None) {
+    let mut files = recovery.files.lock();
+    recovery.set_summary(match summarize(&recovery.config, &mut files) {
         Ok(None) if recovery.state().ids.is_some() => {
             Err("the member directory is gone; put it back, or restart the member".to_owned())
         }
@@ -155,14 +155,18 @@ pub(super) fn check_history(recovery: &Recovery) -> Result<(), StartError> {
 
 /// Completes the journaled transition. Every step can be repeated after a crash.
 pub(super) fn complete_pending(recovery: &Recovery) -> Result<(), StartError> {
-    let (config, _files) = (&recovery.config, recovery.files.lock());
+    let (config, mut files) = (&recovery.config, recovery.files.lock());
+    let pending = recovery.state().stored.pending;
+    if !matches!(pending, Some(Transition::Activate(_))) {
+        *files = None;
+    }
     let member_dir = config.data_dir.join(MEMBER_DIR);
     let move_aside = |dir: &str| {
         let action = format!("move {} aside", member_dir.display());
         set_aside(config, dir).map_err(|source| StartError::Io { action, source })
     };
     let current = identity::stored_ids(&member_dir);
-    let (ids, archive) = match recovery.state().stored.pending {
+    let (ids, archive) = match pending {
         None => return Ok(()),
         Some(Transition::SetAside { dir }) => {
             if identity::exists(&member_dir) || member_dir.is_dir() {

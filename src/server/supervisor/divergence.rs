@@ -30,7 +30,8 @@ pub(super) fn report(
     emit: &mut dyn FnMut(DivergenceLine) -> bool,
 ) -> Result<(), ApiError> {
     let busy = || ApiError::unavailable("this member's data is in use by another step");
-    let _files = recovery.files.try_lock().ok_or_else(busy)?;
+    let mut files = recovery.files.try_lock().ok_or_else(busy)?;
+    *files = None;
     let state = recovery.state();
     let archive = request.archive.as_deref();
     let is_readable = match archive {

@@ -9,7 +9,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tripod_raft::{Platform, RaftNode};
-use tripod_storage::engine::Engine;
+use tripod_storage::{apply::StateMachine, engine::Engine};
 
 use super::{
     Summary, data,
@@ -114,8 +114,9 @@ pub(in crate::server) struct Recovery {
     pub(super) disk: Mutex<DiskState>,
     peers: Mutex<BTreeMap<String, Polled>>,
     started_at: Instant,
-    /// Held while the files of a stopped member are open.
-    pub(super) files: Mutex<()>,
+    /// Held while the files of a stopped member are used. A fenced member keeps its store open in
+    /// here, so that a promotion need not load it. Every other use of the store must close it first.
+    pub(in crate::server) files: Mutex<Option<StateMachine>>,
 }
 
 impl Recovery {

@@ -107,6 +107,25 @@ impl StateMachine {
         Ok(machine)
     }
 
+    /// Returns the engine that holds this state.
+    #[must_use]
+    pub fn engine(&self) -> &Arc<dyn Engine> {
+        self.store.history.engine()
+    }
+
+    /// Prepares the state of a stopped member for another start, at a cost that does not depend on
+    /// its size. Returns `None` unless its engine works and has all its changes.
+    #[must_use]
+    pub fn reopen(mut self) -> Option<Self> {
+        if self.last_applied_dirty || self.pending_bytes() > 0 {
+            return None;
+        }
+        self.engine().reopen().and_then(|()| self.engine().sync()).ok()?;
+        // The next readers have seen none of the earlier changes.
+        (self.lease_feed, self.login_feed) = Default::default();
+        Some(self)
+    }
+
     /// Replaces this state with `new`, which then reads its history from `engine`, and returns the
     /// old state. The [`StateMachine::auth_enabled_flag`], listeners and counters carry over. This
     /// is cheap.
@@ -246,4 +265,35 @@ pub(crate) fn decode_last_applied(row: &[u8]) -> Result<LastApplied, Error> {
     let (index, payload) =
         row.split_first_chunk::<8>().ok_or_else(|| corrupt("applied state", "truncated row"))?;
     Ok(LastApplied { index: u64::from_le_bytes(*index), payload: Bytes::copy_from_slice(payload) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::Command;
+
+    #[test]
+    fn reopens_only_a_flushed_state_and_reports_all_leases_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || crate::engine::DiskEngine::open(dir.path());
+        let mut machine =
+            StateMachine::open(Arc::new(open().unwrap()), Options::default()).unwrap();
+        let grant = |machine: &mut StateMachine, id: i64| {
+            let applied = LastApplied { index: id.cast_unsigned(), payload: Bytes::new() };
+            machine.apply(applied, vec![Command::LeaseGrant { id, ttl_s: 5 }]).unwrap();
+        };
+        grant(&mut machine, 1);
+        let flush = machine.begin_flush().unwrap();
+        flush.write(&**machine.engine()).unwrap();
+        machine.end_flush(flush);
+        machine.take_lease_changes();
+        machine.engine().close();
+
+        let mut machine = machine.reopen().unwrap();
+        assert_eq!(machine.take_lease_changes(), None);
+        assert!(open().is_err(), "the directory is locked again");
+        grant(&mut machine, 2);
+        machine.engine().close();
+        assert!(machine.reopen().is_none());
+    }
 }

@@ -465,6 +465,10 @@ impl Engine for DiskEngine {
         self.store.writer().log.close();
     }
 
+    fn reopen(&self) -> Result<(), Error> {
+        self.store.writer().log.reopen(&*self.store.disk)
+    }
+
     fn stage_replacement(&self) -> Result<Box<dyn Replacement + '_>, Error> {
         let keyspace = self.store.new_keyspace(&mut self.store.writer())?;
         let staged =
