@@ -7,6 +7,7 @@
 //! | `cert_info` | certificate names, key usages and validity |
 //! | `crl` | revoked serial numbers |
 //! | `verify` | client and server certificate verification |
+//! | `ecdsa`, `legacy` | the algorithms and certificates that etcd accepts, but rustls does not |
 //! | `reload` | hot reloading of changed files |
 //! | `half_open`, `rejections` | limits on incomplete handshakes and on logging failed ones |
 //! | `server`, `client` | the acceptor and the connector |
@@ -32,12 +33,14 @@ mod cert_info;
 mod client;
 mod crl;
 mod distrust;
+mod ecdsa;
 mod files;
 mod generate;
 mod half_open;
 #[cfg(feature = "kubernetes")]
 pub(crate) mod in_memory;
 mod inventory;
+mod legacy;
 mod rejections;
 mod reload;
 mod self_signed;
@@ -46,7 +49,6 @@ mod suites;
 #[cfg(test)]
 mod tests;
 mod verify;
-mod x509_v1;
 
 use std::path::PathBuf;
 

@@ -55,9 +55,15 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for ClientStream<IO> {
     }
 }
 
-/// Rewrites a received alert as Go's error message. Other errors are unchanged.
+/// Rewrites a received alert as Go's error message, and unwraps the explanation of a rejected
+/// certificate, which rustls would print as debug output. Other errors are unchanged.
 pub(super) fn translate(error: io::Error) -> io::Error {
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref());
+    if let Some(rustls::Error::InvalidCertificate(rustls::CertificateError::Other(other))) = tls
+        && other.0.is::<super::legacy::Unsupported>()
+    {
+        return io::Error::new(error.kind(), other.0.to_string());
+    }
     let Some(rustls::Error::AlertReceived(alert)) = tls else { return error };
     io::Error::new(error.kind(), format!("remote error: tls: {}", alert_text(*alert)))
 }

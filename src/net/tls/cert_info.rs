@@ -92,7 +92,7 @@ impl CertInfo {
             || (self.has_no_sans() && self.is_common_name(host))
     }
 
-    fn has_no_sans(&self) -> bool {
+    pub(super) fn has_no_sans(&self) -> bool {
         self.dns.is_empty() && self.ips.is_empty()
     }
 

@@ -93,8 +93,11 @@ impl Files {
         // Drop the underlying errors, which could leak key material.
         for key in PrivateKeyDer::pem_slice_iter(&bytes).map_while(Result::ok) {
             let Ok(key) = provider.key_provider.load_private_key(key) else {
-                "unsupported private key type; use ECDSA P-256 or P-384, Ed25519 or RSA"
-                    .clone_into(&mut reason);
+                reason = format!(
+                    "the key of the certificate in {} is not supported; use ECDSA P-256, P-384 or \
+                     P-521, Ed25519, or RSA with 2048, 3072 or 4096 bits and exponent 65537",
+                    cert_file.display()
+                );
                 continue;
             };
             let certified = CertifiedKey::new(chain.clone(), key);

@@ -106,7 +106,7 @@ pub fn check_cipher_suites(names: &[String]) -> Result<(), Error> {
 /// Returns a crypto provider limited to the TLS 1.2 suites in `names`, or with all secure suites if
 /// it is empty.
 pub(super) fn provider(names: &[String]) -> Result<Arc<CryptoProvider>, Error> {
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = super::ecdsa::provider();
     if !names.is_empty() {
         let selected = parse_suites(names)?;
         // Use the configured order instead of the provider's default.

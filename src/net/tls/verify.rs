@@ -9,9 +9,7 @@ use rustls::{
         WebPkiServerVerifier,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
-    crypto::{
-        CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
-    },
+    crypto::{CryptoProvider, WebPkiSupportedAlgorithms},
     pki_types::{CertificateDer, ServerName, UnixTime},
     server::{
         VerifierBuilderError, WebPkiClientVerifier,
@@ -19,7 +17,11 @@ use rustls::{
     },
 };
 
-use super::{CertInfo, Error, Files, Settings, crl::RevokedSerials, x509_v1};
+use super::{
+    CertInfo, Error, Files, Settings,
+    crl::RevokedSerials,
+    legacy::{Chain, Usage},
+};
 
 /// Loads the CRL, if one is configured. An expired CRL still applies.
 fn load_crl(settings: &Settings) -> Result<RevokedSerials, Error> {
@@ -57,6 +59,15 @@ pub(super) struct PinnedCerts(pub(super) Vec<CertificateDer<'static>>);
 impl PinnedCerts {
     pub(super) fn read(files: &Files, file: &Path) -> Result<Self, Error> {
         files.certificates(file).map(Self)
+    }
+
+    fn chain<'a>(
+        &'a self,
+        leaf: &'a CertificateDer<'a>,
+        intermediates: &'a [CertificateDer<'a>],
+        algorithms: &'a WebPkiSupportedAlgorithms,
+    ) -> Chain<'a> {
+        Chain { leaf, intermediates, trusted: &self.0, algorithms }
     }
 
     /// Returns the parsed certificate if it is pinned and within its validity period.
@@ -135,17 +146,16 @@ impl ClientPolicy {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, TlsError> {
-        let is_trusted = || {
-            self.pinned.has_client(end_entity, now)
-                || x509_v1::is_signed(end_entity, &self.pinned.0, now)
-        };
+        let chain = self.pinned.chain(end_entity, intermediates, &self.algorithms);
+        let is_trusted =
+            || self.pinned.has_client(end_entity, now) || chain.is_trusted(Usage::Client, now);
         let result = match &self.ca_verifier {
             Some(ca_verifier) => ca_verifier.verify_client_cert(end_entity, intermediates, now),
             None => Err(CertificateError::UnknownIssuer.into()),
         };
         let verified = match result {
             Err(_) if is_trusted() => ClientCertVerified::assertion(),
-            result => result?,
+            result => result.map_err(|error| chain.explain(error))?,
         };
         check_revoked(&self.revoked, end_entity, intermediates)?;
         if self.is_allowed(end_entity) {
@@ -190,10 +200,9 @@ impl ClientCertVerifier for ClientPolicy {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, TlsError> {
-        x509_v1::verify_handshake(message, certificate, signature, &self.algorithms, false)
-            .unwrap_or_else(|| {
-                verify_tls12_signature(message, certificate, signature, &self.algorithms)
-            })
+        self.pinned
+            .chain(certificate, &[], &self.algorithms)
+            .verify_handshake(message, signature, false)
     }
 
     fn verify_tls13_signature(
@@ -202,10 +211,9 @@ impl ClientCertVerifier for ClientPolicy {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, TlsError> {
-        x509_v1::verify_handshake(message, certificate, signature, &self.algorithms, true)
-            .unwrap_or_else(|| {
-                verify_tls13_signature(message, certificate, signature, &self.algorithms)
-            })
+        self.pinned
+            .chain(certificate, &[], &self.algorithms)
+            .verify_handshake(message, signature, true)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -275,11 +283,18 @@ impl ServerCertVerifier for ServerPolicy {
             ),
             None => Err(CertificateError::UnknownIssuer.into()),
         };
+        let algorithms = &self.provider.signature_verification_algorithms;
+        let chain = self.pinned.chain(end_entity, intermediates, algorithms);
+        let is_for_host =
+            |info: CertInfo| !info.has_no_sans() && info.matches_host(&server_name.to_str());
+        let is_trusted = || {
+            self.pinned.has_server(end_entity, server_name, now)
+                || CertInfo::parse(end_entity).is_some_and(is_for_host)
+                    && chain.is_trusted(Usage::Server, now)
+        };
         let verified = match result {
-            Err(_) if self.pinned.has_server(end_entity, server_name, now) => {
-                ServerCertVerified::assertion()
-            }
-            result => result?,
+            Err(_) if is_trusted() => ServerCertVerified::assertion(),
+            result => result.map_err(|error| chain.explain(error))?,
         };
         check_revoked(&self.revoked, end_entity, intermediates)?;
         Ok(verified)
@@ -292,7 +307,7 @@ impl ServerCertVerifier for ServerPolicy {
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, TlsError> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, certificate, signature, algorithms)
+        self.pinned.chain(certificate, &[], algorithms).verify_handshake(message, signature, false)
     }
 
     fn verify_tls13_signature(
@@ -302,7 +317,7 @@ impl ServerCertVerifier for ServerPolicy {
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, TlsError> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, certificate, signature, algorithms)
+        self.pinned.chain(certificate, &[], algorithms).verify_handshake(message, signature, true)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
