@@ -200,6 +200,7 @@ impl AuthService {
     /// Resolves credentials to a caller. A token takes precedence over a certificate.
     pub(crate) async fn caller(&self, credentials: Credentials<'_>) -> Caller {
         if let Some(token) = credentials.token {
+            let token = token.strip_prefix("Bearer ").unwrap_or(token);
             return self.token_user(token).await.unwrap_or(Caller::InvalidToken);
         }
         let accepts_cn = self.client_cert_auth && !credentials.from_gateway;
@@ -239,15 +240,19 @@ impl AuthService {
     }
 
     /// Waits until `index` is applied, since a token can arrive before its login is replicated
-    /// here.
+    /// here. One ReadIndex proves that there was no such login, as for a token of another cluster.
     async fn wait_applied(&self, index: u64) -> Option<()> {
         let mut next = self.node.applied();
         if *next.borrow() > index {
             return Some(());
         }
-        let applied = next.wait_for(|&next| next > index);
-        tokio::time::timeout(LOGIN_APPLY_TIMEOUT, applied).await.ok()?.ok()?;
-        Some(())
+        let applied = async {
+            tokio::select! {
+                _ = next.wait_for(|&next| next > index) => {}
+                Ok(()) = self.node.read_index() => {}
+            }
+        };
+        tokio::time::timeout(LOGIN_APPLY_TIMEOUT, applied).await.ok()
     }
 
     /// Runs under the token lock so that changes are applied in order.
