@@ -19,9 +19,11 @@ pub(crate) mod list_watch;
 mod maintenance;
 mod members;
 mod metrics;
+mod migration;
 pub(crate) mod overview;
 mod policy;
 mod quota;
+mod range_stream;
 mod rejections;
 mod reserved;
 pub(crate) mod snapshot;
@@ -351,7 +353,7 @@ impl Client {
             self.check_running()?;
         } else {
             self.check_not_learner()?;
-            self.submitter.read_index().await?;
+            self.sync_keys().await?;
         }
         let response = self.read_range(&range).await?;
         self.metrics.count_ranges(1);
@@ -512,7 +514,7 @@ impl Client {
             }
         };
         let durability = self.wait_for_durability(requested, index, header.revision).await?;
-        Ok((Header { raft_term: term, durability, ..header }, response))
+        Ok((Header { raft_term: self.node.client_term(term), durability, ..header }, response))
     }
 
     /// Fails if `command` would exceed the quota, or if a NOSPACE or CORRUPT alarm is active.
@@ -583,7 +585,7 @@ fn header(node: &RaftNode, identity: &Identity, revision: Revision) -> Header {
         cluster_id,
         member_id,
         revision,
-        raft_term: node.term(),
+        raft_term: node.client_term(node.term()),
         durability: Durability::Quorum,
     }
 }

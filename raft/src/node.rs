@@ -11,7 +11,10 @@ mod versions;
 
 use std::{
     fmt,
-    sync::{Arc, Weak, atomic::Ordering},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicU64, Ordering},
+    },
     thread::JoinHandle,
     time::Duration,
 };
@@ -74,6 +77,7 @@ struct Inner {
     raft: Raft,
     shared: Arc<SharedState>,
     state: Arc<RwLock<StateMachine>>,
+    term_offset: Arc<AtomicU64>,
     log: LogStore,
     flusher: Flusher,
     network: Network,
@@ -157,7 +161,9 @@ impl RaftNode {
         let driver = submitter.drive();
         let job: Job = Box::new(move || Box::pin(driver));
         jobs.try_send(job).map_err(|_| Error::Stopped("during startup".into()))?;
+        let term_offset = state.read().term_offset();
         let inner = Inner {
+            term_offset,
             config,
             raft,
             shared,
@@ -313,6 +319,11 @@ impl RaftNode {
     /// Returns the current term.
     pub fn term(&self) -> u64 {
         self.inner.raft.metrics().borrow_watched().current_term
+    }
+
+    /// Returns `term` as clients see it. After a migration, that continues from the source's term.
+    pub fn client_term(&self, term: u64) -> u64 {
+        term + self.inner.term_offset.load(Ordering::Acquire)
     }
 
     /// Returns whether this member is a learner according to its local membership.

@@ -86,6 +86,8 @@ pub enum AlarmKind {
     Promoted,
     /// The newest verified backup is too old.
     Backup,
+    /// The cluster is a copy of an etcd cluster, and rejects clients until the cutover.
+    Migrating,
 }
 
 impl Alarm {
@@ -96,6 +98,7 @@ impl Alarm {
             command::AlarmKind::Remote => AlarmKind::Remote,
             command::AlarmKind::Promoted => AlarmKind::Promoted,
             command::AlarmKind::Backup => AlarmKind::Backup,
+            command::AlarmKind::Migrating => AlarmKind::Migrating,
         };
         Self { member_id: MemberId::new(member_id), kind }
     }
@@ -232,6 +235,7 @@ impl Client {
             AlarmKind::Remote => command::AlarmKind::Remote,
             AlarmKind::Promoted => command::AlarmKind::Promoted,
             AlarmKind::Backup => command::AlarmKind::Backup,
+            AlarmKind::Migrating => command::AlarmKind::Migrating,
         };
         let call = async move |member: MemberClient| {
             member.set_alarm(AlarmAction::Deactivate, alarm.member_id.get(), kind).await

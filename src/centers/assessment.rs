@@ -292,7 +292,9 @@ fn summary(view: &View<'_>, health: Health) -> String {
         (Health::Degraded, Some(site)) => {
             format!("Site {site} is promoted. It accepts quorum writes, but no site writes.")
         }
-        (Health::Degraded, None) if has_alarm("NOSPACE") || has_alarm("CORRUPT") => {
+        (Health::Degraded, None)
+            if ["NOSPACE", "CORRUPT", "MIGRATING"].into_iter().any(has_alarm) =>
+        {
             "An alarm makes the cluster reject writes.".into()
         }
         (Health::Degraded, None) if has_alarm("REMOTE") => {

@@ -213,11 +213,16 @@ impl Client {
     /// # Errors
     /// Fails if the cluster is unavailable.
     pub async fn auth_status(&self) -> ClientResult<AuthStatus> {
-        let status = |state: &StateMachine| {
-            let (enabled, revision) = (state.is_auth_enabled(), state.auth_revision());
-            Ok(AuthStatus { enabled, revision })
-        };
-        self.read_auth(AccessRequest::Admin, status).await
+        self.check_not_learner()?;
+        self.submitter.read_index().await?;
+        self.check_policy(&AccessRequest::Authenticated)?;
+        let state = self.node.state().read();
+        // As in etcd 3.7, a client may ask whether it must log in. A bad token still fails.
+        if self.caller != Caller::Anonymous {
+            state.authorize(&self.caller, &AccessRequest::Authenticated)?;
+        }
+        let (enabled, revision) = (state.is_auth_enabled(), state.auth_revision());
+        Ok((self.header(state.revision()), AuthStatus { enabled, revision }))
     }
 
     /// Verifies a password and returns a token that is valid on every member.
@@ -245,7 +250,10 @@ impl Client {
             let ProposeResponse { applied, term, index } = self.submitter.propose(login).await?;
             match applied.outcome {
                 Ok(_) => {
-                    let header = Header { raft_term: term, ..self.header(applied.revision) };
+                    let header = Header {
+                        raft_term: self.node.client_term(term),
+                        ..self.header(applied.revision)
+                    };
                     return Ok((header, pending.token(index)));
                 }
                 Err(Rejected::AuthOldRevision) => {}

@@ -21,8 +21,8 @@ impl Client {
     /// # Errors
     /// Returns a [`DowngradeError`], or fails if the cluster is unavailable.
     pub async fn downgrade_validate(&self, from: &str, target: &str) -> ClientResult<()> {
-        check_target(from, target)?;
         self.check_permission(&AccessRequest::Admin)?;
+        check_target(from, target)?;
         self.submitter().read_index().await?;
         if self.downgrade_target().is_some() {
             return Err(DowngradeError::InProgress.into());
@@ -52,7 +52,7 @@ impl Client {
         self.set_downgrade_target("").await
     }
 
-    fn downgrade_target(&self) -> Option<String> {
+    pub(crate) fn downgrade_target(&self) -> Option<String> {
         let state = self.node().state().read();
         let target = state.member_attributes(CLUSTER)?.name.clone();
         (!target.is_empty()).then_some(target)
@@ -65,7 +65,7 @@ impl Client {
         self.check_not_learner()?;
         let ProposeResponse { applied, term, .. } = self.submitter().propose(command).await?;
         applied.outcome?;
-        Ok((Header { raft_term: term, ..self.header(applied.revision) }, ()))
+        Ok((Header { raft_term: self.node.client_term(term), ..self.header(applied.revision) }, ()))
     }
 }
 

@@ -136,7 +136,9 @@ impl LeaseService {
     /// leader.
     fn sync_lessor(&self) -> bool {
         let mut lessor = self.lessor.lock();
-        let leader_term = self.node.is_leader().then(|| self.node.term());
+        // Until a cutover, leases are renewed in etcd. Their TTLs start over afterward.
+        let is_active = self.node.is_leader() && !self.node.state().read().is_migrating();
+        let leader_term = is_active.then(|| self.node.term());
         if leader_term != lessor.leader_term() || self.node.state().read().has_lease_changes() {
             let mut state = self.node.state().write();
             let changes = state.take_lease_changes();
@@ -450,6 +452,7 @@ impl Client {
         let access =
             if with_keys { AccessRequest::LeaseKeys(id) } else { AccessRequest::Authenticated };
         self.check_permission_synced(&access).await?;
+        self.sync_keys().await?;
         let remaining_s = self.leases.remaining(id).await?;
         self.submitter.read_index().await?;
         let state = self.node.state().read();

@@ -117,7 +117,7 @@ impl Client {
     ) -> ClientResult<Budgeted<TxnResponse>> {
         self.check_not_learner()?;
         if !serializable {
-            self.submitter.read_index().await?;
+            self.sync_keys().await?;
         }
         let mut permit = None;
         if may_be_large(txn) {

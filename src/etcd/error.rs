@@ -72,7 +72,8 @@ fn grpc_code(rejected: &Rejected) -> Code {
         | Rejected::KeyQuota { .. }
         | Rejected::SpaceReserved => Code::ResourceExhausted,
         Rejected::InvalidQuota { .. } => Code::InvalidArgument,
-        Rejected::StaleTerm => Code::Unavailable,
+        Rejected::StaleTerm | Rejected::Migrating => Code::Unavailable,
+        Rejected::Migration { .. } => Code::FailedPrecondition,
         Rejected::Corrupt => Code::DataLoss,
         _ => Code::Unknown,
     }

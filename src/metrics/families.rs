@@ -337,6 +337,7 @@ impl MetricsSource {
             ("REMOTE", AlarmKind::Remote),
             ("PROMOTED", AlarmKind::Promoted),
             ("BACKUP", AlarmKind::Backup),
+            ("MIGRATING", AlarmKind::Migrating),
         ] {
             let raised = status.alarms.iter().filter(|(_, alarm)| *alarm == kind).count();
             alarms.sample(&[("type", name)], raised);

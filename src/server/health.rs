@@ -46,6 +46,8 @@ impl HealthSource for Health {
             AlarmKind::Corrupt => Some(AlarmType::Corrupt),
             // An unavailable site or backup target does not make this member unhealthy.
             AlarmKind::Remote | AlarmKind::Promoted | AlarmKind::Backup => None,
+            // The migration must be able to reach it, also through a load balancer.
+            AlarmKind::Migrating => None,
         };
         let alarms = self.client.alarms(None);
         alarms.map_or_else(

@@ -19,7 +19,8 @@ pub(super) async fn compact(client: Client, retention: AutoCompaction) {
         ticks.tick().await;
         let revision = client.current_header().revision;
         let Some(due) = compactor.tick(started.elapsed(), revision) else { continue };
-        if !client.node().is_leader() {
+        // A migration copies the compactions of its source.
+        if !client.node().is_leader() || client.node().state().read().is_migrating() {
             continue;
         }
         match client.compact(due.revision, false).await {

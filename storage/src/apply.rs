@@ -11,6 +11,7 @@
 
 mod delete_limit;
 mod flush;
+mod migration;
 mod open;
 mod pin;
 mod promotion;
@@ -21,7 +22,7 @@ mod warm;
 
 use std::sync::{
     Arc,
-    atomic::{AtomicBool, Ordering},
+    atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 use bytes::Bytes;
@@ -123,6 +124,8 @@ pub struct StateMachine {
     auth: Auth,
     /// Whether authentication is enabled, readable without the lock.
     auth_enabled_flag: Arc<AtomicBool>,
+    /// The same for the term offset of a migration.
+    term_offset: Arc<AtomicU64>,
     login_feed: LoginFeed,
     pins: Pins,
     /// The changes whose values have not been read since the start.
@@ -255,6 +258,7 @@ impl StateMachine {
             }
             Command::SetQuota(quota) => Ok(self.set_quota(&quota).map(|()| Response::Done)),
             Command::OverReserve => Ok(Err(Rejected::SpaceReserved)),
+            Command::Migrate(part) => Ok(self.migrate(*part).map(|()| Response::Done)),
             Command::Noop => Ok(Ok(Response::Done)),
             Command::Auth(change) => Ok(self.apply_auth(change, index)),
             // `authorize_and_apply` has unwrapped the outer `As` and rejected a nested one.
@@ -288,6 +292,11 @@ impl StateMachine {
                 | Command::LeaseExpire { .. }
                 | Command::V2(_)
         );
+        let changes_users =
+            matches!(command, Command::Auth(change) if !matches!(change, AuthChange::Login { .. }));
+        if (is_data || changes_users) && self.is_migrating() {
+            return Err(Rejected::Migrating);
+        }
         if is_data && self.tables.has_alarm(AlarmKind::Corrupt) {
             return Err(Rejected::Corrupt);
         }
@@ -347,7 +356,7 @@ impl StateMachine {
         alarm: AlarmKind,
     ) -> Vec<(u64, AlarmKind)> {
         let is_affected = match action {
-            _ if alarm == AlarmKind::Promoted => false,
+            _ if matches!(alarm, AlarmKind::Promoted | AlarmKind::Migrating) => false,
             AlarmAction::Activate => {
                 self.tables.raise_alarm(member_id, alarm);
                 true

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Rejected,
     auth::{AuthChange, Caller},
+    migration::Part,
     quota::Quota,
     types::{KeyValue, LeaseId, Revision},
     v2,
@@ -124,6 +125,8 @@ pub enum Command {
     /// Fail with [`Rejected::SpaceReserved`]. The leader appends this in place of a write that has a
     /// [`Quota`] and would take the space that is reserved for the others.
     OverReserve,
+    /// Apply or stage a part of a [migration step](crate::migration::Step).
+    Migrate(Box<Part>),
 }
 
 /// The arguments of [`Command::Promote`].
@@ -300,7 +303,7 @@ pub enum AlarmAction {
     Deactivate,
 }
 
-/// etcd's alarm types, plus the Tripod-specific `Remote`, `Promoted` and `Backup`.
+/// etcd's alarm types, plus the Tripod-specific ones from `Remote` on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum AlarmKind {
     /// The database is over its quota.
@@ -314,6 +317,9 @@ pub enum AlarmKind {
     Promoted,
     /// The newest verified backup is too old.
     Backup,
+    /// The store is a copy of an etcd cluster that still serves the clients. Derived from the
+    /// migration, so it is never stored and only the cutover clears it.
+    Migrating,
 }
 
 impl AlarmKind {
@@ -326,6 +332,7 @@ impl AlarmKind {
             Self::Remote => "REMOTE",
             Self::Promoted => "PROMOTED",
             Self::Backup => "BACKUP",
+            Self::Migrating => "MIGRATING",
         }
     }
 
@@ -338,6 +345,7 @@ impl AlarmKind {
             Self::Remote => 3,
             Self::Promoted => 4,
             Self::Backup => 5,
+            Self::Migrating => 6,
         }
     }
 

@@ -158,6 +158,18 @@ pub enum Rejected {
         /// The rule that it breaks.
         reason: String,
     },
+    /// The store is being [migrated](crate::migration) to.
+    #[error(
+        "etcdserver: this cluster is still migrating from etcd: use etcd until 'tripod migrate \
+         cutover' has finished"
+    )]
+    Migrating,
+    /// A step of a migration cannot be applied.
+    #[error("etcdserver: cannot migrate: {reason}")]
+    Migration {
+        /// The cause, and what to do.
+        reason: String,
+    },
 }
 
 /// A failure local to this member. The member must stop serving, or replicas could diverge.

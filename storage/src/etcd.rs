@@ -33,10 +33,11 @@ pub(crate) mod wire;
 
 pub use self::{
     auth::{AuthTables, Permission, Role, User},
-    export::{Backup, BackupMember, BackupMetadata, BackupWriter, Page},
+    export::{Backup, BackupMember, BackupMetadata, BackupWriter, Page, STORAGE_VERSION},
     extension::{Origin, read_origin},
     import::{
-        ImportError, ImportSummary, RevisionBump, clear_alarms, import, read_compact_revision,
+        ImportError, ImportSummary, RevisionBump, clear_alarms, import, read_auth,
+        read_compact_revision,
     },
     pairs::read_pairs,
     status::{FileStatus, file_status},
@@ -60,4 +61,4 @@ pub(crate) mod bucket {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -10,7 +10,8 @@
 //! | `u` + name | a user |
 //! | `r` + name | a role |
 //! | `q` + 0 + prefix, `q` + 1 + user name | a quota |
-//! | `m` + name | singletons: format, applied state, compact revision, auth, v2 counters, remote members, promotions, incomplete import |
+//! | `m` + name | singletons: format, applied state, compact revision, auth, v2 counters, remote members, promotions, migration, incomplete import |
+//! | `s` + index (u64 BE) | a part of a migration step |
 //! | `2` + path | a node of the v2 tree |
 //! | `3` + index (u64 BE) | an event of the v2 tree |
 //!
@@ -31,6 +32,7 @@ pub(crate) const MEMBER: u8 = b'n';
 pub(crate) const USER: u8 = b'u';
 pub(crate) const ROLE: u8 = b'r';
 pub(crate) const QUOTA: u8 = b'q';
+pub(crate) const STAGED: u8 = b's';
 pub(crate) const V2_NODE: u8 = b'2';
 pub(crate) const V2_EVENT: u8 = b'3';
 
@@ -44,6 +46,7 @@ pub(crate) const AUTH_ROW: &[u8] = b"mauth";
 pub(crate) const IMPORTING_ROW: &[u8] = b"mimporting";
 pub(crate) const V2_ROW: &[u8] = b"mv2";
 pub(crate) const PROMOTIONS_ROW: &[u8] = b"mpromotions";
+pub(crate) const MIGRATION_ROW: &[u8] = b"mmigration";
 pub(crate) const REMOTE_MEMBERS_ROW: &[u8] = b"mremote";
 
 /// Returns the key of a row that belongs to one revision.

@@ -56,6 +56,12 @@ impl LeaseTable {
         true
     }
 
+    /// Adds a lease, or gives an existing one this TTL.
+    pub(crate) fn set_ttl(&mut self, id: LeaseId, ttl_s: i64) {
+        let lease = self.leases.entry(id).or_default();
+        (lease.ttl_s, lease.remaining_s) = (ttl_s, 0);
+    }
+
     /// Removes a lease. The caller must delete its keys first.
     pub(crate) fn remove(&mut self, id: LeaseId) {
         self.leases.remove(&id);

@@ -17,6 +17,7 @@
 //! | [`snapshot`] | snapshot export and import in checksummed chunks |
 //! | [`bbolt`] | a reader and writer for etcd's file format |
 //! | [`etcd`] | export to and import from an etcd backend |
+//! | [`migration`] | the steps that copy a running etcd |
 //! | [`version`] | format versions, and the commands that each one adds |
 //! | [`codec`], `keys` | value encoding and the layout of engine keys |
 //!
@@ -36,6 +37,7 @@ mod history;
 mod keys;
 pub mod lease;
 pub mod log;
+pub mod migration;
 pub mod mvcc;
 pub mod quota;
 pub mod snapshot;

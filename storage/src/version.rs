@@ -10,6 +10,7 @@
 //! | 3 | [`Command::OverQuota`]; a size limit for users and roles; the `BACKUP` alarm; encrypted Secrets; rotation of the Kubernetes keys |
 //! | 4 | [`Command::SetQuota`], [`Command::OverReserve`] |
 //! | 5 | resumable and compressed [snapshots](crate::snapshot) |
+//! | 6 | [`Command::Migrate`] |
 
 use crate::command::{AlarmKind, Command};
 
@@ -19,7 +20,7 @@ pub type FormatVersion = u16;
 /// The version of a cluster that has never raised it.
 pub const FORMAT_VERSION_MIN: FormatVersion = 1;
 /// The highest version that this build supports.
-pub const FORMAT_VERSION_MAX: FormatVersion = 5;
+pub const FORMAT_VERSION_MAX: FormatVersion = 6;
 /// The version from which a snapshot transfer can be resumed and compressed.
 pub const RESUME_VERSION: FormatVersion = 5;
 /// The version from which the leader enforces the quota, and users and roles have a size limit.
@@ -49,6 +50,7 @@ impl Command {
                 AlarmKind::NoSpace | AlarmKind::Corrupt | AlarmKind::Remote => 1,
                 AlarmKind::Promoted => 2,
                 AlarmKind::Backup => 3,
+                AlarmKind::Migrating => 6,
             },
             Self::Put(_)
             | Self::DeleteRange(_)
@@ -66,6 +68,7 @@ impl Command {
             Self::Promote(_) | Self::CompleteFailback { .. } => 2,
             Self::OverQuota { .. } => LIMITS_VERSION,
             Self::SetQuota(_) | Self::OverReserve => 4,
+            Self::Migrate(_) => 6,
         }
     }
 }

@@ -2,6 +2,7 @@
 
 mod bench;
 mod custom_api;
+mod etcd_37;
 mod examples;
 mod fuzz;
 mod linearizability_checker;

@@ -161,7 +161,7 @@ fn run_scenario(size: usize) -> Result<()> {
     let bin = install(dir.path())?;
     let version = Command::new(bin.join("etcd")).arg("--version").output()?;
     let version = String::from_utf8(version.stdout)?;
-    ensure!(version.starts_with("etcd Version: 3.6."), "{version}");
+    ensure!(version.starts_with("etcd Version: 3.7."), "{version}");
 
     let mut members = cluster(dir.path(), &bin, size)?;
     for member in &mut members {

@@ -19,6 +19,7 @@ pub(super) fn run(cli: Command, shell: Shell) -> ExitCode {
         .mut_subcommand("snapshot", |_| snapshot)
         .mut_subcommand("diff", |_| diff)
         .mut_subcommand("undo", |_| undo)
+        .mut_subcommand("migrate", |_| crate::migrate::command())
         .mut_subcommand("ctl", |_| ctl);
     // The generator panics if it cannot write.
     let mut script = Vec::new();

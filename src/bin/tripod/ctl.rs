@@ -123,7 +123,7 @@ fn completion(bin_name: &'static str, shell: clap_complete::Shell) -> Vec<u8> {
 async fn dispatch(ctl: Ctl, trailing_separator: bool) -> Result<(), Exit> {
     let Ctl { mut global, command } = ctl;
     if matches!(command, Command::Version) {
-        let text = format!("etcdctl version: {}\nAPI version: 3.6\n", version::ETCD_VERSION);
+        let text = format!("etcdctl version: {}\nAPI version: 3.7\n", version::ETCD_VERSION);
         return write(text.as_bytes());
     }
     let format = Format::from_str(&global.write_out, false)

@@ -82,6 +82,11 @@ pub(crate) enum FlagError {
     Value { value: String, origin: String, reason: String },
     #[error("'{0}' is not a valid flag")]
     Positional(String),
+    #[error(
+        "'{0}' is not implemented; give clients the members' URLs, use a TCP load balancer, or run \
+         etcd's own '{0}' in front of the members"
+    )]
+    Proxy(String),
     #[error("{first} and {second} are the same setting; specify only one")]
     Conflict { first: String, second: String },
     #[error(
@@ -251,7 +256,10 @@ fn scan(args: &[String]) -> Result<Scanned, FlagError> {
     let mut args = args.iter();
     while let Some(arg) = args.next() {
         let Some(body) = arg.strip_prefix('-').filter(|body| !body.is_empty()) else {
-            return Err(FlagError::Positional(arg.clone()));
+            let is_proxy = matches!(arg.as_str(), "grpc-proxy" | "gateway");
+            return Err(if is_proxy { FlagError::Proxy } else { FlagError::Positional }(
+                arg.clone(),
+            ));
         };
         let body = body.strip_prefix('-').unwrap_or(body);
         if body.is_empty() {

@@ -21,6 +21,7 @@ mod flags;
 #[cfg(feature = "agent")]
 mod kubernetes;
 mod logging;
+mod migrate;
 mod output;
 mod remote;
 mod rotate;
@@ -102,6 +103,9 @@ enum Command {
     /// Return keys to an earlier revision or a backup (see 'tripod undo --help')
     #[command(disable_help_flag = true)]
     Undo,
+    /// Move a running etcd's data and clients to this cluster (see 'tripod migrate --help')
+    #[command(disable_help_flag = true)]
+    Migrate,
     /// Print a completion script for a shell
     Completion {
         /// Shell to generate the script for
@@ -137,6 +141,7 @@ fn run(args: &[OsString]) -> ExitCode {
         (_, Some("ctl")) => return ctl::run("tripod ctl", &args[2..]),
         (_, Some("snapshot")) => return ctl::run("tripod", &args[1..]),
         (_, Some("diff")) => return undo::run_diff(&args[2..]),
+        (_, Some("migrate")) => return migrate::run(&args[2..]),
         (_, Some("undo")) => return undo::run_undo(&args[2..]),
         _ => {}
     }
@@ -186,7 +191,7 @@ fn run(args: &[OsString]) -> ExitCode {
         Some(Command::Rotate(command)) => rotate::run(command),
         Some(Command::Completion { shell }) => completion::run(Cli::command(), shell),
         // Handled above.
-        Some(Command::Snapshot { .. } | Command::Diff | Command::Undo) => {
+        Some(Command::Snapshot { .. } | Command::Diff | Command::Undo | Command::Migrate) => {
             ExitCode::from(EXIT_USAGE)
         }
         Some(Command::Ctl { args }) => ctl::run("tripod ctl", &args),

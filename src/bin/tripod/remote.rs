@@ -7,8 +7,9 @@ pub(crate) mod error;
 pub(crate) mod flags;
 pub(crate) mod password;
 
-use std::{collections::BTreeMap, ffi::OsString};
+use std::{collections::BTreeMap, ffi::OsString, process::ExitCode};
 
+use clap::Parser;
 use tripod::etcd::proto::etcdserverpb::{
     Member, MemberListRequest, MoveLeaderRequest, OverviewRequest, OverviewResponse, PutRequest,
     RangeRequest, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
@@ -18,8 +19,9 @@ use tripod::etcd::proto::etcdserverpb::{
 use self::{
     client::{Client, Retry},
     error::Error,
-    flags::GlobalFlags,
+    flags::{GlobalFlags, parse_with_globals},
 };
+use crate::{EXIT_FAILURE, EXIT_USAGE, runtime};
 
 /// Returns the variables of this process that are valid UTF-8, with `overrides` applied in order.
 pub(crate) fn environment(
@@ -28,6 +30,26 @@ pub(crate) fn environment(
     let inherited = std::env::vars_os()
         .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
     inherited.chain(overrides).collect::<BTreeMap<_, _>>().into_iter().collect()
+}
+
+/// Runs a `command` that has the global flags, and returns an exit code.
+pub(crate) fn run<T: Parser>(
+    name: &'static str,
+    args: &[OsString],
+    command: impl AsyncFnOnce(T) -> anyhow::Result<u8>,
+) -> ExitCode {
+    let parsed = match parse_with_globals(name, args, std::env::vars_os()) {
+        Ok(parsed) => parsed,
+        Err(error) => {
+            let _ = error.print();
+            return ExitCode::from(if error.use_stderr() { EXIT_USAGE } else { 0 });
+        }
+    };
+    let result = runtime().and_then(|runtime| runtime.block_on(Box::pin(command(parsed))));
+    ExitCode::from(result.unwrap_or_else(|error| {
+        eprintln!("Error: {error:#}");
+        EXIT_FAILURE
+    }))
 }
 
 /// A client configured by `ETCDCTL_*` variables.

@@ -27,15 +27,14 @@ use self::{
     token::Token,
 };
 use crate::{
-    EXIT_FAILURE, EXIT_USAGE,
     backup::{LocalBackup, SourceArgs},
     ctl::go,
     remote::{
         client::{Client, Retry},
         discover,
-        flags::{GlobalFlags, parse_with_globals},
+        flags::GlobalFlags,
+        run,
     },
-    runtime,
 };
 
 /// Maximum number of leases whose state is remembered.
@@ -122,25 +121,6 @@ pub(crate) fn run_diff(args: &[OsString]) -> ExitCode {
 /// Runs `tripod undo` with the arguments after it.
 pub(crate) fn run_undo(args: &[OsString]) -> ExitCode {
     run("tripod undo", args, async |parsed: UndoArgs| undo(parsed, args).await)
-}
-
-fn run<T: Parser>(
-    name: &'static str,
-    args: &[OsString],
-    command: impl AsyncFnOnce(T) -> anyhow::Result<u8>,
-) -> ExitCode {
-    let parsed = match parse_with_globals(name, args, std::env::vars_os()) {
-        Ok(parsed) => parsed,
-        Err(error) => {
-            let _ = error.print();
-            return ExitCode::from(if error.use_stderr() { EXIT_USAGE } else { 0 });
-        }
-    };
-    let result = runtime().and_then(|runtime| runtime.block_on(Box::pin(command(parsed))));
-    ExitCode::from(result.unwrap_or_else(|error| {
-        eprintln!("Error: {error:#}");
-        EXIT_FAILURE
-    }))
 }
 
 /// The cluster, and the earlier state of the selected keys.

@@ -206,6 +206,10 @@ fn clear_alarm(view: &View<'_>, problems: &[Problem]) -> Option<NextStep> {
         let reason = "Find the member whose hash differs and replace it, then disarm the alarm.";
         return Some(step(reason, "tripod ctl endpoint hashkv --cluster"));
     }
+    if is_active("MIGRATING") && !is_active("NOSPACE") {
+        let reason = "Finish the migration when its clients can be redirected.";
+        return Some(step(reason, "tripod migrate cutover --from ETCD_ENDPOINTS"));
+    }
     let reason = "Compact the history, delete keys or raise --quota-backend-bytes. Then clear the \
                   alarm.";
     is_active("NOSPACE").then(|| step(reason, "tripod ctl alarm disarm"))

@@ -442,6 +442,7 @@ fn alarm_problems(view: &View<'_>) -> impl Iterator<Item = (ProblemKind, String)
             }
             "REMOTE" => ": the remote site is not confirming writes",
             "BACKUP" => ": the newest verified backup is too old",
+            "MIGRATING" => ": the cluster is a copy of etcd, and rejects clients until the cutover",
             "NOSPACE" => ": the storage quota is exceeded",
             "CORRUPT" => ": the members' data differs",
             _ => " is active",

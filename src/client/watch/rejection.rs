@@ -76,7 +76,7 @@ impl WatchRejection {
                  requires a client certificate with the viewer role, or with the operator role if \
                  the range overlaps /registry/"
             }
-            Self::NegativeRevision => "mvcc: required revision has been compacted",
+            Self::NegativeRevision => "etcdserver: mvcc: required revision has been compacted",
             Self::EmptyRange => "mvcc: watcher range is empty",
             Self::DuplicateId => "mvcc: duplicate watch ID provided on the WatchStream",
             Self::TooManyWatchers => "etcdserver: too many requests",

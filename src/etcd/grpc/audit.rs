@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use prost::Message;
-use tripod_storage::auth::Caller;
+use tripod_storage::{auth::Caller, migration::Step};
 
 use super::{Shared, pb};
 use crate::{
@@ -63,6 +63,15 @@ pub(super) fn describe(path: &str, request: &Bytes) -> Option<Action> {
             };
             let detail = format!("member={}", hex(alarm.member_id));
             (verb, "alarms", alarm.alarm().as_str_name().to_owned(), detail)
+        }
+        "Maintenance/Migrate" => {
+            // A migration sends many batches of changes, which belong to the data path.
+            let request: pb::MigrateRequest = read(request);
+            let name = match (request.index, Step::kind(&request.data)?) {
+                (0, name) if name != "changes" => name,
+                _ => return None,
+            };
+            ("update", "migrations", name.to_owned(), none())
         }
         "Maintenance/QuotaSet" => {
             let pb::Quota {
@@ -166,7 +175,7 @@ mod tests {
     #[test]
     fn only_reads_and_the_data_path_are_not_audited() {
         let exempt = "Range Put Txn DeleteRange MemberList Status Hash HashKV Overview AuthStatus \
-                      UserGet UserList RoleGet RoleList QuotaList Watch";
+                      UserGet UserList RoleGet RoleList QuotaList Watch RangeStream Migrate";
         let activate = pb::AlarmRequest { action: 1, ..Default::default() }.encode_to_vec().into();
         for method in METHODS.iter().filter(|method| method.path.starts_with("/etcdserverpb.")) {
             let name = method.path.rsplit('/').next().unwrap();
@@ -174,5 +183,20 @@ mod tests {
             assert_eq!(describe(method.path, &activate).is_none(), is_exempt, "{name}");
         }
         assert_eq!(describe("/etcdserverpb.Maintenance/Alarm", &Bytes::new()), None);
+        let name = |step: Step| {
+            let request =
+                pb::MigrateRequest { data: step.to_parts().remove(0).data, ..Default::default() };
+            describe("/etcdserverpb.Maintenance/Migrate", &request.encode_to_vec().into())
+                .map(|it| it.name)
+        };
+        assert_eq!(
+            name(Step::Changes { after: 1, changes: Vec::new(), compact_revision: 1 }),
+            None
+        );
+        assert_eq!(name(Step::Users(Default::default())).unwrap(), "users");
+        assert_eq!(
+            name(Step::Open { fence: 0, revision: 1, term: 1, leases: Vec::new() }).unwrap(),
+            "open"
+        );
     }
 }

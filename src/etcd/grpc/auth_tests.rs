@@ -19,6 +19,8 @@ enum Requires {
     Nothing,
     /// Any user.
     User,
+    /// Valid credentials, or none.
+    UserOrNobody,
     /// READ on the key.
     Read,
     /// WRITE on the key.
@@ -77,6 +79,7 @@ fn expected(requires: Requires, identity: Identity) -> Result<(), Code> {
     let allowed = match requires {
         Requires::Nothing => true,
         Requires::User => is_known,
+        Requires::UserOrNobody => is_known || rejection == Err(Code::InvalidArgument),
         Requires::Read | Requires::Reader => is_root || is_reader,
         Requires::Write => is_root || identity == Identity::Writer,
         Requires::Root => is_root,
@@ -152,6 +155,7 @@ fn cases() -> Vec<Case> {
             services(),
         ),
         case("/etcdserverpb.KV/Range", Requires::Read, &range),
+        case("/etcdserverpb.KV/RangeStream", Requires::Read, &range),
         case("/etcdserverpb.KV/Put", Requires::Write, &put),
         case(
             "/etcdserverpb.KV/Put",
@@ -246,6 +250,7 @@ fn cases() -> Vec<Case> {
         case("/etcdserverpb.Maintenance/Status", Requires::User, &pb::StatusRequest {}),
         case("/etcdserverpb.Maintenance/Overview", Requires::User, &pb::OverviewRequest {}),
         case("/etcdserverpb.Maintenance/QuotaSet", Requires::Root, &pb::QuotaSetRequest::default()),
+        case("/etcdserverpb.Maintenance/Migrate", Requires::Root, &pb::MigrateRequest::default()),
         case("/etcdserverpb.Maintenance/QuotaList", Requires::User, &pb::QuotaListRequest {}),
         case("/etcdserverpb.Maintenance/Defragment", Requires::Root, &pb::DefragmentRequest {}),
         case("/etcdserverpb.Maintenance/Hash", Requires::Root, &pb::HashRequest {}),
@@ -259,10 +264,10 @@ fn cases() -> Vec<Case> {
         case(
             "/etcdserverpb.Maintenance/Downgrade",
             Requires::Root,
-            &pb::DowngradeRequest { version: "3.5.0".into(), ..Default::default() },
+            &pb::DowngradeRequest { version: "3.6.0".into(), ..Default::default() },
         ),
         case("/etcdserverpb.Auth/AuthEnable", Requires::Root, &pb::AuthEnableRequest {}),
-        case("/etcdserverpb.Auth/AuthStatus", Requires::Root, &pb::AuthStatusRequest {}),
+        case("/etcdserverpb.Auth/AuthStatus", Requires::UserOrNobody, &pb::AuthStatusRequest {}),
         case(
             "/etcdserverpb.Auth/Authenticate",
             Requires::Nothing,

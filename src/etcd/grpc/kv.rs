@@ -1,18 +1,26 @@
 //! `etcdserverpb.KV`: range, put, delete, transaction, compaction.
 
+use std::rc::Rc;
+
 use bytes::Bytes;
 use prost::{
     Message as _,
     encoding::{self, DecodeContext, WireType},
 };
-use tripod_storage::mvcc::validate::{TXN_DEPTH_MAX, ValidationError};
+use tokio::sync::mpsc;
+use tripod_storage::{
+    command::RangeResponse,
+    mvcc::validate::{self, TXN_DEPTH_MAX, ValidationError},
+};
 
-use super::{super::proto::etcdserverpb::request_op, decode_error, header, pb};
+use super::{
+    super::proto::etcdserverpb::request_op, Shared, decode, decode_error, encode, header, pb,
+};
 use crate::{
     client,
     client::{Budgeted, Client},
     etcd::convert,
-    net::transport::service::Status,
+    net::transport::service::{CallContext, Code, Status},
 };
 
 /// Maximum number of comparisons and operations of a transaction and all nested ones, unless
@@ -28,6 +36,50 @@ pub(super) async fn range(
     let (head, Budgeted { response, permit }) =
         client.range_budgeted(convert::range(request), serializable).await?;
     Ok(Budgeted { response: convert::range_response(header(head), response), permit })
+}
+
+/// Source: etcd 3.7.1, including the errors.
+pub(super) async fn range_stream(
+    rpc: Rc<Shared>,
+    mut requests: mpsc::Receiver<Bytes>,
+    responses: mpsc::Sender<Bytes>,
+    context: CallContext,
+) -> Result<(), Status> {
+    let Some(request) = requests.recv().await else { return Ok(()) };
+    drop(requests);
+    let request: pb::RangeRequest = decode(request)?;
+    let (serializable, range) = (request.serializable, convert::range(request));
+    validate::range(&range).map_err(client::Error::from)?;
+    let unsupported = |what| {
+        Err(Status::new(Code::Unimplemented, format!("RangeStream does not support {what}")))
+    };
+    if !matches!((range.sort_order, range.sort_target), (0, _) | (1, 0)) {
+        return unsupported("custom sort orders");
+    }
+    let (mod_bounds, create_bounds) = (
+        (range.min_mod_revision, range.max_mod_revision),
+        (range.min_create_revision, range.max_create_revision),
+    );
+    if mod_bounds != (0, 0) || create_bounds != (0, 0) {
+        return unsupported("revision filters");
+    }
+    let call_client = rpc.client_for_call(&context).await;
+    let client = call_client.as_deref().unwrap_or(rpc.shared_client(&context));
+    client.check_request_rate()?;
+    let (head, mut stream) = client.range_stream(range, serializable).await?;
+    // A chunk is read only once there is room for it.
+    while let Ok(slot) = responses.reserve().await {
+        let (kvs, is_last) = stream.next_chunk()?;
+        let summary = if is_last { stream.summary.clone() } else { RangeResponse::default() };
+        let header = header(head).filter(|_| is_last);
+        let chunk = convert::range_response(header, RangeResponse { kvs, ..summary });
+        slot.send(encode(&pb::RangeStreamResponse { range_response: Some(chunk) }));
+        if is_last {
+            break;
+        }
+        tokio::task::yield_now().await;
+    }
+    Ok(())
 }
 
 pub(super) async fn put(
@@ -115,7 +167,6 @@ pub(super) async fn compact(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::transport::service::Code;
 
     /// Wraps `inner` in `depth` nested transactions.
     fn nested(depth: usize, inner: &[u8]) -> Bytes {

@@ -9,6 +9,8 @@ use tripod_storage::{
     Rejected,
     auth::AccessRequest,
     command::{AlarmAction, AlarmKind},
+    etcd::STORAGE_VERSION,
+    migration::Part,
     quota::{Quota, Usage},
 };
 
@@ -31,6 +33,7 @@ pub(super) async fn status(
     _size: usize,
 ) -> Result<pb::StatusResponse, Status> {
     let (head, status) = client.status()?;
+    let downgrade_target = client.downgrade_target();
     let mut errors: Vec<String> = Vec::new();
     if status.leader == 0 {
         errors.push("etcdserver: no leader".to_owned());
@@ -51,10 +54,13 @@ pub(super) async fn status(
         errors,
         db_size_in_use: status.db_size_in_use_bytes,
         is_learner: status.is_learner,
-        storage_version: version::ETCD.to_owned(),
+        storage_version: STORAGE_VERSION.to_owned(),
         site_losses: status.site_losses.into_iter().map(site_loss).collect(),
-        // As in etcd 3.5: a quota of zero, and no downgrade.
-        ..Default::default()
+        db_size_quota: status.quota_bytes,
+        downgrade_info: Some(pb::DowngradeInfo {
+            enabled: downgrade_target.is_some(),
+            target_version: downgrade_target.unwrap_or_default(),
+        }),
     })
 }
 
@@ -130,6 +136,25 @@ pub(super) async fn quota_list(
     };
     let quotas = quotas.into_iter().map(quota).collect();
     Ok(pb::QuotaListResponse { header: header(head), quotas })
+}
+
+pub(super) async fn migrate(
+    client: &Client,
+    pb::MigrateRequest { checksum, index, count, data }: pb::MigrateRequest,
+    _size: usize,
+) -> Result<pb::MigrateResponse, Status> {
+    let part = (count > 0).then_some(Part { checksum, index, count, data });
+    let (head, status) = client.migrate(part).await?;
+    let migration = status.migration.unwrap_or_default();
+    Ok(pb::MigrateResponse {
+        header: header(head),
+        source_id: migration.source_id,
+        fence: migration.fence,
+        opened_at: migration.opened_at.unwrap_or(0),
+        compact_revision: status.compact_revision,
+        auth_enabled: status.auth.enabled,
+        auth_revision: status.auth.revision,
+    })
 }
 
 fn workload(Workload { center, nodes, pods }: Workload) -> pb::Workload {
@@ -209,7 +234,7 @@ pub(super) async fn snapshot(
 }
 
 fn message(remaining_bytes: u64, blob: Bytes) -> pb::SnapshotResponse {
-    let version = version::ETCD.to_owned();
+    let version = STORAGE_VERSION.to_owned();
     pb::SnapshotResponse { header: None, remaining_bytes, blob, version }
 }
 
@@ -247,7 +272,8 @@ pub(super) async fn downgrade(
         CANCEL => client.downgrade_cancel().await?,
         _ => return Err(Status::new(Code::Unknown, "etcdserver: unknown method")),
     };
-    Ok(pb::DowngradeResponse { header: header(head), version: version::ETCD.to_owned() })
+    let version = from.rsplit_once('.').map_or(from, |(minor, _)| minor).to_owned();
+    Ok(pb::DowngradeResponse { header: header(head), version })
 }
 
 pub(super) async fn alarm(
@@ -264,6 +290,7 @@ pub(super) async fn alarm(
         3 => Some(AlarmKind::Remote),
         4 => Some(AlarmKind::Promoted),
         5 => Some(AlarmKind::Backup),
+        6 => Some(AlarmKind::Migrating),
         _ => None,
     };
     let is_known = pb::AlarmType::try_from(request.alarm).is_ok();
@@ -280,7 +307,7 @@ pub(super) async fn alarm(
             (head, if is_known { alarms } else { Vec::new() })
         }
         // Changing these alarms is a no-op. An error would stop `alarm disarm` before the others.
-        (Some(_), None | Some(AlarmKind::Promoted)) => {
+        (Some(_), None | Some(AlarmKind::Promoted | AlarmKind::Migrating)) => {
             client.check_permission(&AccessRequest::Admin)?;
             (client.current_header(), Vec::new())
         }
@@ -300,5 +327,6 @@ fn alarm_number(alarm: AlarmKind) -> i32 {
         AlarmKind::Remote => pb::AlarmType::Remote as i32,
         AlarmKind::Promoted => pb::AlarmType::Promoted as i32,
         AlarmKind::Backup => pb::AlarmType::Backup as i32,
+        AlarmKind::Migrating => pb::AlarmType::Migrating as i32,
     }
 }

@@ -54,6 +54,10 @@ impl StateMachine {
         if let Some(row) = engine.get(keys::PROMOTIONS_ROW)? {
             tables.load_promotions(&row)?;
         }
+        if let Some(row) = engine.get(keys::MIGRATION_ROW)? {
+            tables.load_migration(keys::MIGRATION_ROW, &row)?;
+        }
+        for_each_row(&*engine, keys::STAGED, |key, row| tables.load_migration(key, row))?;
         for_each_row(&*engine, keys::QUOTA, |_, row| store.index.quotas.load(row).map(drop))?;
         let mut auth = Auth::default();
         for_each_row(&*engine, keys::USER, |key, row| auth.load(key, row))?;
@@ -82,6 +86,7 @@ impl StateMachine {
         store.ring.set_floor(store.revision + 1);
         let mut machine = Self {
             store,
+            term_offset: Arc::new(tables.migration().map_or(0, |it| it.term_offset).into()),
             tables,
             auth_enabled_flag: Arc::new(AtomicBool::new(auth.is_enabled())),
             auth,
@@ -127,7 +132,7 @@ impl StateMachine {
     }
 
     /// Replaces this state with `new`, which then reads its history from `engine`, and returns the
-    /// old state. The [`StateMachine::auth_enabled_flag`], listeners and counters carry over. This
+    /// old state. The lock-free values, listeners and counters carry over. This
     /// is cheap.
     pub fn replace(&mut self, mut new: Self, engine: Arc<dyn Engine>) -> Self {
         new.store.history.set_engine(engine);
@@ -135,6 +140,8 @@ impl StateMachine {
         let flag = Arc::clone(&self.auth_enabled_flag);
         flag.store(new.auth.is_enabled(), Ordering::Release);
         new.auth_enabled_flag = flag;
+        self.term_offset.store(new.term_offset.load(Ordering::Acquire), Ordering::Release);
+        new.term_offset = Arc::clone(&self.term_offset);
         new.store.ring.inherit_listeners(&self.store.ring);
         std::mem::replace(self, new)
     }

@@ -231,15 +231,22 @@ impl StateMachine {
     #[must_use]
     pub fn alarms(&self) -> Vec<(u64, AlarmKind)> {
         let promoted = self.promoted_site().map(|_| (0, AlarmKind::Promoted));
-        promoted.into_iter().chain(self.tables.alarms()).collect()
+        let migrating = self.is_migrating().then_some((0, AlarmKind::Migrating));
+        promoted.into_iter().chain(migrating).chain(self.tables.alarms()).collect()
     }
 
     /// Checks whether `caller` is permitted to perform `request`.
     ///
     /// # Errors
     /// [`Rejected::UserEmpty`], [`Rejected::InvalidAuthToken`], [`Rejected::AuthOldRevision`],
-    /// [`Rejected::PermissionDenied`].
+    /// [`Rejected::PermissionDenied`], [`Rejected::Migrating`].
     pub fn authorize(&self, caller: &Caller, request: &AccessRequest<'_>) -> Result<(), Rejected> {
+        use AccessRequest::{LeaseKeys, LeaseList, LeaseRenew, Watch};
+        if matches!(request, Watch { .. } | LeaseRenew(_) | LeaseKeys(_) | LeaseList)
+            && self.is_migrating()
+        {
+            return Err(Rejected::Migrating);
+        }
         self.auth.authorize(&self.store.leases, caller, request)
     }
 

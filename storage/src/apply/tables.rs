@@ -2,11 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
+
 use super::{MemberAttributes, Promotion};
 use crate::{
     Error, LeaseId, Revision, codec,
     command::AlarmKind,
     keys::{self, corrupt},
+    migration::Migration,
     mvcc::NEVER_COMPACTED,
     version::{FORMAT_VERSION_MIN, FormatVersion, VERSION_MEMBER_ID},
 };
@@ -22,6 +25,9 @@ pub(super) struct Tables {
     members: BTreeMap<u64, MemberAttributes>,
     remote_members: Vec<u64>,
     promotions: Vec<Promotion>,
+    migration: Option<Migration>,
+    /// The parts of a migration step that have arrived.
+    staged: Vec<Bytes>,
     dirty: Rows,
     dirty_bytes: u64,
 }
@@ -108,6 +114,40 @@ impl Tables {
         Ok(())
     }
 
+    pub(super) fn set_migration(&mut self, migration: Migration) {
+        self.set(keys::MIGRATION_ROW.to_vec(), Some(codec::encode(&migration)));
+        self.migration = Some(migration);
+    }
+
+    pub(super) fn migration(&self) -> Option<Migration> {
+        self.migration
+    }
+
+    /// Loads the migration's row or, in their order, those of its parts.
+    pub(super) fn load_migration(&mut self, key: &[u8], row: &[u8]) -> Result<(), Error> {
+        if key == keys::MIGRATION_ROW {
+            let migration = codec::decode(row);
+            self.migration = Some(migration.map_err(|it| corrupt("migration", it.to_string()))?);
+        } else {
+            self.staged.push(Bytes::copy_from_slice(row));
+        }
+        Ok(())
+    }
+
+    pub(super) fn staged(&self) -> &[Bytes] {
+        &self.staged
+    }
+
+    pub(super) fn stage(&mut self, part: Bytes) {
+        self.set(staged_key(self.staged.len()), Some(part.to_vec()));
+        self.staged.push(part);
+    }
+
+    pub(super) fn take_staged(&mut self) -> Vec<Bytes> {
+        (0..self.staged.len()).for_each(|index| self.set(staged_key(index), None));
+        std::mem::take(&mut self.staged)
+    }
+
     pub(super) fn raise_alarm(&mut self, member_id: u64, alarm: AlarmKind) {
         if self.alarms.insert((member_id, alarm)) {
             self.set(keys::alarm_key(member_id, alarm.number()), Some(Vec::new()));
@@ -146,6 +186,8 @@ impl Tables {
         if !self.promotions.is_empty() {
             rows.push((keys::PROMOTIONS_ROW.to_vec(), codec::encode(&self.promotions)));
         }
+        rows.extend(self.migration.map(|it| (keys::MIGRATION_ROW.to_vec(), codec::encode(&it))));
+        rows.extend(self.staged.iter().enumerate().map(|(i, part)| (staged_key(i), part.to_vec())));
         if compact_revision > NEVER_COMPACTED {
             rows.push((keys::COMPACT_ROW.to_vec(), compact_revision.to_le_bytes().to_vec()));
         }
@@ -174,4 +216,8 @@ impl Tables {
 
 fn member_row(attributes: &MemberAttributes) -> Vec<u8> {
     codec::encode(&(&attributes.name, &attributes.client_urls))
+}
+
+fn staged_key(index: usize) -> Vec<u8> {
+    [&[keys::STAGED][..], &(index as u64).to_be_bytes()].concat()
 }

@@ -1,9 +1,11 @@
 //! Users and roles in an etcd backend.
 
+use serde::{Deserialize, Serialize};
+
 use super::wire::{Value, for_each_field, put_bytes, put_number};
 
 /// The auth tables of a backend, sorted by name.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthTables {
     /// Whether authentication is enabled.
     pub enabled: bool,
@@ -24,7 +26,7 @@ impl AuthTables {
 }
 
 /// A user (etcd `authpb.User`).
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
     /// Name.
     pub name: Vec<u8>,
@@ -89,7 +91,7 @@ impl User {
 }
 
 /// A role (etcd `authpb.Role`).
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Role {
     /// Name.
     pub name: Vec<u8>,
@@ -98,7 +100,7 @@ pub struct Role {
 }
 
 /// A permission of a role (etcd `authpb.Permission`).
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Permission {
     /// 0 read, 1 write, 2 both.
     pub kind: i64,

@@ -23,8 +23,9 @@ const PAGE_BYTES_TARGET: usize = 1 << 20;
 /// A page scans at most one change per this many bytes. Bounds how long a reader holds the lock.
 const PAGE_BYTES_PER_CHANGE: usize = 50;
 
-/// The etcd schema version that the file conforms to.
-const STORAGE_VERSION: &[u8] = b"3.6.0";
+/// The etcd schema version that the file conforms to. etcd 3.7 has the same schema, but 3.6 would
+/// refuse its number.
+pub const STORAGE_VERSION: &str = "3.6.0";
 
 /// Cluster metadata stored in a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -191,7 +192,9 @@ impl<W: Write + Seek> BackupWriter<W> {
         let mut alarms: Vec<_> = backup
             .alarms
             .iter()
-            .filter(|(_, alarm)| !matches!(alarm, AlarmKind::Promoted | AlarmKind::Backup))
+            .filter(|(_, alarm)| {
+                !matches!(alarm, AlarmKind::Promoted | AlarmKind::Backup | AlarmKind::Migrating)
+            })
             .map(|&(member_id, alarm)| wire::encode_alarm(member_id, alarm.number()))
             .collect();
         alarms.sort_unstable();
@@ -266,7 +269,7 @@ impl<W: Write + Seek> BackupWriter<W> {
             writer.put(b"scheduledCompactRev", &revision)?;
         }
         // Added in etcd 3.6. Earlier releases ignore it.
-        writer.put(b"storageVersion", STORAGE_VERSION)?;
+        writer.put(b"storageVersion", STORAGE_VERSION.as_bytes())?;
         writer.put(b"term", &metadata.term.to_be_bytes())?;
         let Backup { cluster_version, v2_index, .. } = *backup;
         let origin = Origin { cluster_id: metadata.cluster_id, cluster_version, v2_index };

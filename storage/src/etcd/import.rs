@@ -251,7 +251,11 @@ fn read_alarms<S: Source>(reader: &Reader<S>) -> Result<Vec<(u64, AlarmKind)>, I
     Ok(alarms)
 }
 
-fn read_auth<S: Source>(reader: &Reader<S>) -> Result<AuthTables, ImportError> {
+/// Returns the users and roles.
+///
+/// # Errors
+/// Returns [`ImportError::File`] if the file is corrupt, or they are too large.
+pub fn read_auth<S: Source>(reader: &Reader<S>) -> Result<AuthTables, ImportError> {
     let mut tables = AuthTables::default();
     let mut bytes = 0;
     let mut check_size = |value: &[u8]| {

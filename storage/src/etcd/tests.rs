@@ -64,7 +64,7 @@ fn populated_machine() -> StateMachine {
     machine
 }
 
-fn backup_bytes(machine: &mut StateMachine) -> Vec<u8> {
+pub(crate) fn backup_bytes(machine: &mut StateMachine) -> Vec<u8> {
     let mut backup = machine.backup();
     let mut writer = BackupWriter::begin(Cursor::new(Vec::new()), &backup, &metadata()).unwrap();
     while let Some(page) = backup.next_page(machine).unwrap() {

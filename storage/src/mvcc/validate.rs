@@ -251,6 +251,10 @@ pub fn is_read_only(txn: &Txn) -> bool {
     txn.success.iter().chain(&txn.failure).all(|op| matches!(op, TxnOp::Range(_)))
 }
 
+/// A migration step of up to this size has no changes, and must work in a full store to compact it
+/// or to cancel a cutover.
+const MIGRATE_FREE_BYTES: usize = 24;
+
 /// Returns etcd's quota cost of a command, which is 0 for commands allowed under NOSPACE. A
 /// transaction costs as much as its more expensive branch, including nested transactions.
 #[must_use]
@@ -259,6 +263,7 @@ pub fn quota_cost_bytes(command: &Command) -> u64 {
         Command::Put(put) => put_cost(put),
         Command::Txn(txn) => txn_cost(txn),
         Command::LeaseGrant { .. } => LEASE_GRANT_BYTES,
+        Command::Migrate(part) if part.data.len() > MIGRATE_FREE_BYTES => part.data.len() as u64,
         Command::InTerm { command, .. } => quota_cost_bytes(command),
         _ => 0,
     }

@@ -141,6 +141,7 @@ impl Importer {
                     | keys::USER
                     | keys::ROLE
                     | keys::QUOTA
+                    | keys::STAGED
                     | keys::V2_NODE
                     | keys::V2_EVENT),
                 ) => {}
@@ -149,6 +150,7 @@ impl Importer {
                     keys::AUTH_ROW,
                     keys::V2_ROW,
                     keys::PROMOTIONS_ROW,
+                    keys::MIGRATION_ROW,
                     keys::REMOTE_MEMBERS_ROW,
                 ]
                 .contains(&key) => {}

@@ -94,6 +94,8 @@ impl Names {
                 }
             }
             Value::Object(fields) => {
+                // The reference predates these. `tests/api/etcd_37.rs` checks them.
+                fields.retain(|name, _| !matches!(name.as_str(), "dbSizeQuota" | "downgradeInfo"));
                 let is_member = fields.contains_key("peerURLs");
                 let is_lease = fields.contains_key("grantedTTL");
                 for (name, field) in fields.iter_mut() {
@@ -124,8 +126,8 @@ impl Names {
         let string = value.as_str().unwrap_or_default();
         match name {
             "cluster_id" | "raft_term" | "raftTerm" | "raftIndex" | "raftAppliedIndex"
-            | "dbSize" | "dbSizeInUse" | "dbSizeQuota" | "token" | "expiration" | "startTime"
-            | "uptime" | "hash" => Some(format!("<{name}>")),
+            | "dbSize" | "dbSizeInUse" | "token" | "expiration" | "startTime" | "uptime"
+            | "hash" => Some(format!("<{name}>")),
             "member_id" | "leader" | "memberID" if !value.is_object() && !value.is_array() => {
                 Some(self.member(value))
             }

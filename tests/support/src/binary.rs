@@ -68,7 +68,7 @@ impl ServerBinary {
     fn from_path(path: PathBuf) -> Result<Self> {
         let is_tripod = path.file_stem().is_some_and(|stem| stem == "tripod");
         if is_tripod {
-            return Ok(Self { path, subcommand: Some("serve"), etcd_version: (3, 6) });
+            return Ok(Self { path, subcommand: Some("serve"), etcd_version: (3, 7) });
         }
         let output = Command::new(&path)
             .arg("--version")

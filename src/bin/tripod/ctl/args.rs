@@ -150,6 +150,9 @@ pub(super) struct GetArgs {
     /// Read consistency: 'l' (linearizable) or 's' (serializable)
     #[arg(long, default_value = "l")]
     pub(super) consistency: String,
+    /// Receive the keys in chunks, which needs etcd 3.7 or Tripod
+    #[arg(long)]
+    pub(super) stream: bool,
     /// Sort order: ASCEND or DESCEND
     #[arg(long, default_value = "")]
     pub(super) order: String,

@@ -127,7 +127,10 @@ async fn check_health(client: &Client) -> Result<(), String> {
         .map_err(|_| "Unable to fetch the alarm list".to_owned())?;
     let mut alarms = alarms.alarms;
     alarms.retain(|alarm| {
-        !matches!(alarm.alarm(), AlarmType::Remote | AlarmType::Promoted | AlarmType::Backup)
+        !matches!(
+            alarm.alarm(),
+            AlarmType::Remote | AlarmType::Promoted | AlarmType::Backup | AlarmType::Migrating
+        )
     });
     if alarms.is_empty() {
         return Ok(());

@@ -10,7 +10,8 @@ use bytes::Bytes;
 use tripod::{
     client::prefix_end,
     etcd::proto::etcdserverpb::{
-        CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest,
+        CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse,
+        kv_client::KvClient,
         range_request::{SortOrder, SortTarget},
     },
 };
@@ -22,7 +23,7 @@ use super::{
     go,
     print::Output,
 };
-use crate::remote::client::Retry;
+use crate::remote::client::{Connection, Retry};
 
 /// The range end that denotes an unbounded range.
 pub(super) const FROM_KEY: &[u8] = b"\0";
@@ -190,7 +191,7 @@ pub(super) async fn put(session: &Session, args: PutArgs) -> Result<(), Exit> {
 
 /// Runs `get`.
 pub(super) async fn get(session: &Session, args: GetArgs) -> Result<(), Exit> {
-    let (count_only, value_only) = (args.count_only, args.print_value_only);
+    let (count_only, value_only, is_stream) = (args.count_only, args.print_value_only, args.stream);
     let request = range_request(args)?;
     if count_only && session.style.format != Format::Fields {
         return Err(Exit::bad_args("--count-only is only for `--write-out=fields`"));
@@ -201,10 +202,34 @@ pub(super) async fn get(session: &Session, args: GetArgs) -> Result<(), Exit> {
     if request.serializable {
         session.client.allow_local_reads();
     }
-    let response = session.client.call(Retry::Allowed, &request).await?;
+    let response = match is_stream {
+        true => {
+            session
+                .client
+                .call_with(Retry::Allowed, async |it| merge_chunks(it, &request).await)
+                .await?
+        }
+        false => session.client.call(Retry::Allowed, &request).await?,
+    };
     let mut style = session.style;
     style.value_only = value_only;
     super::write(&style.print(&Output::Range(&response))?)
+}
+
+/// Reads a range with `RangeStream`, whose last chunk has the header and the count.
+async fn merge_chunks(
+    connection: Connection,
+    request: &RangeRequest,
+) -> Result<tonic::Response<RangeResponse>, tonic::Status> {
+    let mut client = KvClient::new(connection).max_decoding_message_size(usize::MAX);
+    let mut chunks = client.range_stream(request.clone()).await?.into_inner();
+    let mut merged = RangeResponse::default();
+    while let Some(chunk) = chunks.message().await? {
+        let chunk = chunk.range_response.unwrap_or_default();
+        merged.kvs.extend(chunk.kvs);
+        (merged.header, merged.more, merged.count) = (chunk.header, chunk.more, chunk.count);
+    }
+    Ok(tonic::Response::new(merged))
 }
 
 /// Runs `del`.

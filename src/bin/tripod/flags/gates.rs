@@ -1,4 +1,4 @@
-//! Maps etcd 3.6's `--feature-gates` to configuration keys.
+//! Maps etcd's `--feature-gates` to configuration keys.
 
 use serde_json::Value;
 
@@ -12,16 +12,18 @@ enum Gate {
     Ignored(&'static str),
 }
 
-/// Gates of etcd 3.6, and the flags that they replace. Source: etcd `server/features`.
+/// Gates of etcd 3.6 and 3.7, and the flags that they replace. Source: etcd `server/features`.
 #[rustfmt::skip]
-const GATES: [(&str, &str, Gate); 10] = [
+const GATES: [(&str, &str, Gate); 12] = [
     ("AllAlpha", "", Gate::Ignored("set gates individually")),
     ("AllBeta", "", Gate::Ignored("set gates individually")),
     ("CompactHashCheck", "experimental-compact-hash-check-enabled", Gate::Key("compact-hash-check")),
     ("DistributedTracing", "experimental-enable-distributed-tracing", Gate::Ignored("spans are not exported")),
+    ("FastLeaseKeepAlive", "", Gate::Ignored("a renewal always confirms that its leader is current")),
     ("InitialCorruptCheck", "experimental-initial-corrupt-check", Gate::Key("initial-corrupt-check")),
     ("LeaseCheckpoint", "experimental-enable-lease-checkpoint", Gate::Key("lease-checkpoint")),
     ("LeaseCheckpointPersist", "experimental-enable-lease-checkpoint-persist", Gate::Ignored("checkpoints are always persisted")),
+    ("PriorityRequest", "", Gate::Ignored("requests are admitted in their order")),
     ("SetMemberLocalAddr", "", Gate::Ignored("the system chooses the local address of peer connections")),
     ("StopGRPCServiceOnDefrag", "experimental-stop-grpc-service-on-defrag", Gate::Ignored("the store reclaims space online")),
     ("TxnModeWriteWithSharedBuffer", "experimental-txn-mode-write-with-shared-buffer", Gate::Ignored("Tripod does not use bbolt")),

@@ -238,7 +238,7 @@ static RECOVERY: &[Flag] = &[
 ];
 
 const DISCOVERY: &str =
-    "v2 discovery is unavailable (also removed in etcd 3.6); list all members in --initial-cluster";
+    "v2 discovery is unavailable (also removed in etcd 3.7); list all members in --initial-cluster";
 const ELECTION_TICK_ADVANCE: &str = "a starting member always campaigns on its first tick";
 const V3_DISCOVERY: &str = "v3 discovery is not implemented; list all members in --initial-cluster";
 const PROXY: &str = "the v2 proxy was removed in etcd 3.6; point clients at the member URLs";

@@ -213,6 +213,10 @@ fn rejects_invalid_command_lines() {
         (&["--datadir=x"], "flag provided but not defined: -datadir (did you mean data-dir?)"),
         (&["---name=x"], "bad flag syntax: ---name=x"),
         (&["--name"], "flag needs an argument: -name"),
+        (
+            &["grpc-proxy", "start"],
+            "'grpc-proxy' is not implemented; give clients the members' URLs, use a TCP load balancer, or run etcd's own 'grpc-proxy' in front of the members",
+        ),
         (&["extra"], "'extra' is not a valid flag"),
         (
             &["--heartbeat-interval=abc"],

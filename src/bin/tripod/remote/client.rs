@@ -130,7 +130,8 @@ pub(crate) struct Client {
     command_timeout: Duration,
     /// Name and password.
     user: Option<(String, String)>,
-    durability: Option<MetadataValue<Ascii>>,
+    /// What every request has, unless a login provides the token.
+    metadata: RequestMetadata,
     state: RefCell<State>,
 }
 
@@ -169,12 +170,16 @@ impl Client {
             let dialer = dialer.clone().filter(|_| is_secure(name));
             Ok::<_, Error>(Server { name: name.clone(), endpoint, dialer })
         });
+        let token = Some(&global.auth_jwt_token)
+            .filter(|token| !token.is_empty())
+            .map(|token| token.parse());
+        let token = token.transpose().map_err(|_| Error::usage("--auth-jwt-token is not ASCII"))?;
         Ok(Self {
             servers: endpoints.collect::<Result<_, _>>()?,
             dial_timeout: global.dial_timeout,
             command_timeout: global.command_timeout,
             user: credentials(global),
-            durability: durability(global)?,
+            metadata: RequestMetadata { token, durability: durability(global)? },
             state: RefCell::default(),
         })
     }
@@ -353,7 +358,7 @@ impl Client {
 
     /// Obtains an auth token, unless authentication is disabled on the server.
     async fn authenticate(&self, channel: &Channel) -> Result<RequestMetadata, Error> {
-        let metadata = RequestMetadata { token: None, durability: self.durability.clone() };
+        let metadata = self.metadata.clone();
         let Some((name, password)) = &self.user else { return Ok(metadata) };
         let request = AuthenticateRequest { name: name.clone(), password: password.clone() };
         let anonymous = InterceptedService::new(channel.clone(), RequestMetadata::default());
@@ -373,7 +378,7 @@ impl Client {
 /// Returns the user name and password from the flags.
 fn credentials(global: &GlobalFlags) -> Option<(String, String)> {
     // etcdctl ignores a password without a user.
-    if global.user.is_empty() {
+    if global.user.is_empty() || !global.auth_jwt_token.is_empty() {
         return None;
     }
     if !global.password.is_empty() {

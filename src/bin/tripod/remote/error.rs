@@ -36,6 +36,8 @@ pub(crate) enum ErrorKind {
     AuthNotEnabled,
     /// Authentication cannot be enabled until the root user has the root role.
     RootRoleMissing,
+    /// The token is missing or no longer valid, so logging in again may help.
+    Token,
     /// Any other failure.
     Other,
 }
@@ -50,7 +52,7 @@ pub(crate) struct Error {
 }
 
 impl Error {
-    pub(super) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+    pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self { kind, message: message.into() }
     }
 
@@ -121,6 +123,9 @@ fn known_kind(message: &str) -> Option<ErrorKind> {
         (Rejected::Compacted { compact_revision: 0 }.to_string(), ErrorKind::Compacted),
         (Rejected::ResponseTooLarge.to_string(), ErrorKind::ResponseTooLarge),
         (Rejected::PermissionDenied.to_string(), ErrorKind::PermissionDenied),
+        (Rejected::UserEmpty.to_string(), ErrorKind::Token),
+        (Rejected::InvalidAuthToken.to_string(), ErrorKind::Token),
+        (Rejected::AuthOldRevision.to_string(), ErrorKind::Token),
         (Rejected::AuthNotEnabled.to_string(), ErrorKind::AuthNotEnabled),
         (Rejected::RootRoleMissing.to_string(), ErrorKind::RootRoleMissing),
     ];

@@ -53,6 +53,15 @@ pub(crate) struct GlobalFlags {
     /// Password for --user
     #[arg(long, global = true, default_value = "")]
     pub(crate) password: String,
+    /// Token to send instead of logging in with --user
+    #[arg(long, global = true, default_value = "", value_name = "TOKEN")]
+    pub(crate) auth_jwt_token: String,
+    /// Ignored; only the server limits requests
+    #[arg(long, global = true, default_value_t = 0, hide = true)]
+    pub(crate) max_request_bytes: u64,
+    /// Ignored; responses may have any size
+    #[arg(long, global = true, default_value_t = 0, hide = true)]
+    pub(crate) max_recv_bytes: u64,
     /// CA bundle for verifying server certificates
     #[arg(long, global = true, default_value = "")]
     pub(crate) cacert: String,
@@ -108,7 +117,8 @@ impl GlobalFlags {
     /// # Errors
     /// Fails if the password cannot be read.
     pub(crate) fn prompt_for_password(&mut self) -> Result<(), Error> {
-        if !self.user.is_empty() && self.password.is_empty() && !self.user.contains(':') {
+        let has_secret = !self.password.is_empty() || !self.auth_jwt_token.is_empty();
+        if !self.user.is_empty() && !has_secret && !self.user.contains(':') {
             let password = password::prompt("Password: ")?;
             self.user = format!("{}:{password}", self.user);
         }

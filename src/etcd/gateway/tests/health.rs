@@ -94,6 +94,6 @@ fn reports_server_and_cluster_version() {
         let fixture = Fixture::new();
         let response = fixture.send(request(Method::GET.as_str(), "/version", full(""))).await;
         assert_eq!(header(&response, "content-type"), Some("application/json"));
-        assert_eq!(text(response).await, r#"{"etcdserver":"3.6.0","etcdcluster":"3.6.0"}"#);
+        assert_eq!(text(response).await, r#"{"etcdserver":"3.7.0","etcdcluster":"3.7.0"}"#);
     });
 }

@@ -1,0 +1,217 @@
+//! `tripod migrate`: copies a running etcd into a new cluster, and switches over to it.
+//!
+//! The command keeps no state. The target's revision says where to continue, and
+//! [`tripod_storage::migration`] makes each step safe to repeat.
+
+mod cutover;
+mod follower;
+mod source;
+mod target;
+
+use std::{
+    cell::RefCell,
+    ffi::OsString,
+    path::PathBuf,
+    process::ExitCode,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use clap::{Parser, ValueEnum};
+use tripod::config::duration;
+use tripod_storage::Rejected;
+
+use self::{follower::Follower, source::Source, target::Target};
+use crate::remote::{
+    self,
+    client::Client,
+    discover,
+    error::{Error, ErrorKind},
+    flags::GlobalFlags,
+};
+
+/// Minimum interval between lines of progress, and the one at which an unchanged line is repeated.
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
+/// Delay before connecting again.
+const RETRY_BACKOFF: Duration = Duration::from_millis(250);
+
+/// Copy a running etcd into a new cluster, and keep following it
+///
+/// The new cluster rejects clients until 'tripod migrate cutover'. Any of these commands can be
+/// interrupted and run again. See docs/runbooks/migration.md.
+#[derive(Debug, Parser)]
+#[command(args_override_self = true)]
+struct MigrateArgs {
+    /// What to do instead of following
+    action: Option<Action>,
+    /// Comma-separated client endpoints of etcd
+    #[arg(long, required = true, value_delimiter = ',', value_name = "ENDPOINTS")]
+    from: Vec<String>,
+    /// CA bundle for verifying etcd [default: --cacert]
+    #[arg(long, value_name = "FILE")]
+    from_cacert: Option<String>,
+    /// Client certificate for etcd [default: --cert]
+    #[arg(long, value_name = "FILE", requires = "from_key")]
+    from_cert: Option<String>,
+    /// Private key for --from-cert
+    #[arg(long, value_name = "FILE", requires = "from_cert")]
+    from_key: Option<String>,
+    /// Directory with room for a snapshot of etcd, which is deleted after use
+    #[arg(long, default_value = ".", value_name = "DIR")]
+    temp_dir: PathBuf,
+    /// How long a cutover may stop etcd's writes before it gives up and resumes them
+    #[arg(long, default_value = "30s", value_parser = duration::parse, value_name = "TIME")]
+    pause_timeout: Duration,
+    #[command(
+        flatten,
+        next_help_heading = "The new cluster (also from ETCDCTL_* variables); --user is etcd's root user"
+    )]
+    global: GlobalFlags,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Action {
+    /// Stop etcd's writes, copy the rest, compare both, and open the new cluster
+    Cutover,
+    /// Resume etcd's writes after a cutover was killed
+    Cancel,
+}
+
+/// Runs `tripod migrate` with the arguments after it.
+pub(crate) fn run(args: &[OsString]) -> ExitCode {
+    remote::run("tripod migrate", args, async |args: MigrateArgs| {
+        let (action, pause_timeout) = (args.action, args.pause_timeout);
+        let migration = Migration::new(args).await?;
+        match action {
+            None => migration.follow().await?,
+            Some(Action::Cutover) => migration.cut_over(pause_timeout).await?,
+            Some(Action::Cancel) => migration.cancel().await?,
+        }
+        Ok(0)
+    })
+}
+
+/// Returns the command, for shell completion.
+pub(crate) fn command() -> clap::Command {
+    <MigrateArgs as clap::CommandFactory>::command().name("migrate")
+}
+
+/// The two clusters.
+struct Migration {
+    source: Client,
+    target: Target,
+    temp_dir: PathBuf,
+    /// The last line of progress, and its time.
+    reported: RefCell<Option<(String, Instant)>>,
+}
+
+impl Migration {
+    async fn new(args: MigrateArgs) -> Result<Self> {
+        let MigrateArgs { from, from_cacert, from_cert, from_key, temp_dir, mut global, .. } = args;
+        global.normalize_endpoints();
+        Box::pin(discover::endpoints(&mut global)).await?;
+        global.prompt_for_password()?;
+        let mut source = GlobalFlags {
+            endpoints: from,
+            cacert: from_cacert.unwrap_or(global.cacert.clone()),
+            cert: from_cert.unwrap_or(global.cert.clone()),
+            key: from_key.unwrap_or(global.key.clone()),
+            discovery_srv: String::new(),
+            durability: String::new(),
+            ..global.clone()
+        };
+        source.normalize_endpoints();
+        let (source, target) = (Client::new(&source)?, Target::new(Client::new(&global)?));
+        Ok(Self { source, target, temp_dir, reported: RefCell::default() })
+    }
+
+    /// Checks, once and without changing anything, that both clusters respond and belong together.
+    /// Returns the revision of the cutover if it has happened.
+    async fn check(&self) -> Result<Option<i64>> {
+        let state = self.target.state().await.context(
+            "cannot use the new cluster; check that --endpoints or ETCDCTL_ENDPOINTS names Tripod, \
+             and that --user or --cert is its root user",
+        )?;
+        let head = async { Source::connect(&self.source).await?.check_root().await }.await.context(
+            "cannot read from etcd; check --from, the certificates, and that --user is its root user",
+        )?;
+        tempfile::tempfile_in(&self.temp_dir).with_context(|| {
+            format!("cannot write to {}; choose another --temp-dir", self.temp_dir.display())
+        })?;
+        ensure!(
+            head.cluster_id != state.cluster_id(),
+            "--from and --endpoints name the same cluster"
+        );
+        ensure!(
+            [0, head.cluster_id].contains(&state.source_id),
+            "the new cluster has the data of etcd cluster {:x}, but --from names {:x}; check --from, \
+             or start another cluster",
+            state.source_id,
+            head.cluster_id
+        );
+        Ok(state.opened_at())
+    }
+
+    /// Follows the source until the cutover, and then until it is stopped.
+    async fn follow(&self) -> Result<()> {
+        self.check().await?;
+        let follow = async || {
+            // etcd may have been stopped since.
+            if let Some(revision) = self.target.state().await?.opened_at() {
+                return Ok(revision);
+            }
+            let mut follower = Follower::connect(self).await?;
+            while follower.state.opened_at().is_none() {
+                follower.follow().await?;
+            }
+            Ok(follower.state.opened_at)
+        };
+        let revision = self.retry(follow).await?;
+        self.guard_source(revision).await
+    }
+
+    /// Repeats `attempt` after each error that may pass, and says so.
+    async fn retry<T>(&self, mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+        loop {
+            match attempt().await {
+                Err(error) if may_pass(&error) => {
+                    self.report(format!("warning: {error:#}; trying again"));
+                    self.source.fail_over(error.to_string());
+                    tokio::time::sleep(RETRY_BACKOFF).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Prints a line of progress, unless one of its kind was printed recently.
+    fn report(&self, line: String) {
+        let is_due = self.reported.borrow().as_ref().is_none_or(|(last, at)| {
+            let interval = if *last == line { REMINDER_INTERVAL } else { REPORT_INTERVAL };
+            last.split(' ').next() != line.split(' ').next() || at.elapsed() >= interval
+        });
+        if is_due {
+            eprintln!("{line}");
+            self.reported.replace(Some((line, Instant::now())));
+        }
+    }
+}
+
+/// Returns an error after which the migration connects again.
+fn transient(message: impl Into<String>) -> anyhow::Error {
+    Error::new(ErrorKind::Unavailable, message).into()
+}
+
+/// Returns whether `error` is a server's or a connection's, and needs no operator.
+fn may_pass(error: &anyhow::Error) -> bool {
+    let lasting = [
+        Rejected::Migration { reason: String::new() }.to_string(),
+        Rejected::PermissionDenied.to_string(),
+        Rejected::AuthFailed.to_string(),
+        Rejected::NoSpace.to_string(),
+        tripod::client::Error::TooLarge.to_string(),
+    ];
+    let is_lasting = |error: &Error| lasting.iter().any(|text| error.message.starts_with(text));
+    error.downcast_ref::<Error>().is_some_and(|error| !is_lasting(error))
+}

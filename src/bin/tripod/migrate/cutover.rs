@@ -1,0 +1,215 @@
+//! Switches from the source to the target.
+//!
+//! Invariant: at most one of them accepts writes. The target opens only while an alarm stops the
+//! source, and that alarm is cleared only after a fence has ruled out that the target opens.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use tokio::time::{sleep, timeout};
+use tripod_storage::{LeaseId, Revision, migration::Step};
+
+use super::{Migration, follower::Follower, source::Source, target::State, transient};
+use crate::{output::print_line, signals::StopSignals};
+
+/// Writes are stopped only once a round of catching up takes no longer than this.
+const ROUND_TIME_MAX: Duration = Duration::from_millis(500);
+/// How long each cluster may take to respond when a cutover is undone.
+const UNDO_TIMEOUT: Duration = Duration::from_secs(15);
+const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval between checks of the source after the cutover, and how many may fail in a row.
+const GUARD_INTERVAL: Duration = Duration::from_secs(1);
+const GUARD_FAILURES_MAX: u32 = 5;
+
+const WAY_BACK: &str = "see docs/runbooks/migration.md#go-back";
+
+/// What a cutover has done so far.
+struct Cutover<'a> {
+    /// `None` after an error.
+    follower: Option<Follower<'a>>,
+    leases: BTreeMap<LeaseId, i64>,
+    /// The target's state after the fence. Its cluster ID identifies the alarm.
+    fenced: State,
+    has_sent_open: bool,
+}
+
+impl Migration {
+    /// Runs the cutover. If that fails or takes longer than `pause_timeout`, resumes the source.
+    pub(super) async fn cut_over(&self, pause_timeout: Duration) -> Result<()> {
+        if let Some(revision) = self.check().await? {
+            self.check_source(revision).await?;
+            print_line(&format!(
+                "The cutover happened at revision {revision}. No write has reached etcd since."
+            ));
+            return Ok(());
+        }
+        let mut cutover = self.retry(async || self.prepare().await).await?;
+        let mut signals = StopSignals::new()?;
+        eprintln!("stopping etcd's writes");
+        let started = Instant::now();
+        let result = tokio::select! {
+            result = timeout(pause_timeout, self.retry(async || self.switch(&mut cutover).await)) => {
+                result.unwrap_or_else(|_| Err(anyhow!("it has exceeded --pause-timeout")))
+            }
+            signal = signals.wait() => Err(anyhow!("received {signal}")),
+        };
+        let revision = match result {
+            Ok(revision) => revision,
+            Err(error) => {
+                eprintln!("the cutover has failed: {error:#}");
+                match self.undo(Some(cutover.fenced).filter(|_| !cutover.has_sent_open)).await? {
+                    // Only the response was lost.
+                    Some(revision) => revision,
+                    None => bail!("nothing has changed, and etcd accepts writes again"),
+                }
+            }
+        };
+        print_line(&format!(
+            "Cut over at revision {revision}, with {} leases, after a pause of {:.2} s. Redirect the \
+             clients now, before their leases expire, and then stop etcd.",
+            cutover.leases.len(),
+            started.elapsed().as_secs_f64(),
+        ));
+        Ok(())
+    }
+
+    /// Does all that is possible while the source accepts writes.
+    async fn prepare(&self) -> Result<Cutover<'_>> {
+        let mut follower = Follower::connect(self).await?;
+        let id = follower.state.cluster_id();
+        if let Some(alarm) = follower.source.alarms().await?.iter().find(|it| it.member_id != id) {
+            bail!(
+                "etcd has the alarm {}; resolve it, and run this again",
+                alarm.alarm().as_str_name()
+            );
+        }
+        follower.sync_users().await?;
+        let leases = follower.source.leases(&BTreeMap::new()).await?;
+        loop {
+            let started = Instant::now();
+            let revision = follower.catch_up().await?;
+            if started.elapsed() <= ROUND_TIME_MAX {
+                break;
+            }
+            self.report(format!("catching up: revision {revision}"));
+        }
+        let fenced = self.target.apply(&Step::Fence).await?;
+        Ok(Cutover { follower: Some(follower), leases, fenced, has_sent_open: false })
+    }
+
+    /// Stops the source, copies the rest, compares, and opens the target. Returns the revision.
+    async fn switch<'a>(&'a self, cutover: &mut Cutover<'a>) -> Result<Revision> {
+        let mut follower = match cutover.follower.take() {
+            Some(follower) => follower,
+            None => Follower::connect(self).await?,
+        };
+        if let Some(revision) = follower.state.opened_at() {
+            return Ok(revision);
+        }
+        let fence = cutover.fenced.fence;
+        follower.source.set_stopped(cutover.fenced.cluster_id(), true).await?;
+        let revision = follower.catch_up().await?;
+        follower.sync_users().await?;
+        cutover.leases = follower.source.leases(&cutover.leases).await?;
+        follower.sync_compaction().await?;
+        eprintln!("comparing the hashes at revision {revision}");
+        let (source, mut target) =
+            tokio::try_join!(follower.source.hash(), self.target.hash(revision))?;
+        if source.compact_revision > target.compact_revision {
+            follower.compact(source.compact_revision).await?;
+            target = self.target.hash(revision).await?;
+        }
+        let head = follower.source.header().await?;
+        ensure!(head.revision == revision, "etcd still accepts writes; do not disarm its alarm");
+        ensure!(
+            (source.hash, source.compact_revision) == (target.hash, target.compact_revision),
+            "the data differs: etcd has hash {} at compact revision {}, and the new cluster {} at {}; \
+             compare etcd's members with 'etcdctl endpoint hashkv --cluster', and migrate to a new cluster",
+            source.hash,
+            source.compact_revision,
+            target.hash,
+            target.compact_revision,
+        );
+        let leases = cutover.leases.iter().map(|(id, ttl_s)| (*id, *ttl_s)).collect();
+        let open = Step::Open { fence, revision, term: head.raft_term, leases };
+        cutover.has_sent_open = true;
+        let state = self.target.apply(&open).await?;
+        state.opened_at().ok_or_else(|| transient("the new cluster has not opened"))
+    }
+
+    /// Resumes the source's writes, unless the target has opened. Returns its revision in that case.
+    /// `closed` is its state after a fence since which this command has not tried to open it.
+    async fn undo(&self, closed: Option<State>) -> Result<Option<Revision>> {
+        let fence = self.retry(async || self.target.apply(&Step::Fence).await);
+        // With `closed`, the fence only guards against a second cutover at the same time.
+        let limit = if closed.is_some() { FENCE_TIMEOUT } else { UNDO_TIMEOUT };
+        let state = timeout(limit, fence).await.map_err(anyhow::Error::from).flatten();
+        let state = state.or_else(|error| closed.ok_or(error)).context(
+            "etcd's writes stay stopped, because the new cluster may have opened; run this again \
+             when it responds, or stop all its members for good and run 'etcdctl alarm disarm'",
+        )?;
+        if state.opened_at().is_none() {
+            let id = state.cluster_id();
+            let resume = self
+                .retry(async || Source::connect(&self.source).await?.set_stopped(id, false).await);
+            timeout(UNDO_TIMEOUT, resume).await.map_err(anyhow::Error::from).flatten().context(
+                "etcd's writes may still be stopped; run 'tripod migrate cancel' when it responds",
+            )?;
+        }
+        Ok(state.opened_at())
+    }
+
+    /// Undoes a cutover that was killed.
+    pub(super) async fn cancel(&self) -> Result<()> {
+        let is_begun = self.check().await?.is_some() || self.target.state().await?.source_id != 0;
+        ensure!(is_begun, "no migration to this cluster has begun; check --endpoints");
+        if let Some(revision) = self.undo(None).await? {
+            bail!(
+                "the cutover happened at revision {revision}, so it cannot be canceled; {WAY_BACK}"
+            );
+        }
+        print_line("etcd accepts writes. The new cluster keeps its copy, and rejects clients.");
+        Ok(())
+    }
+
+    /// Fails if the source has accepted a write since the cutover at `revision`, or would.
+    async fn check_source(&self, revision: Revision) -> Result<()> {
+        let source = Source::connect(&self.source).await?;
+        let (is_stopped, latest) = (source.is_stopped().await?, source.header().await?.revision);
+        ensure!(
+            latest == revision,
+            "writes have reached etcd after the cutover, in revisions {} to {latest}, and the new \
+             cluster lacks them; list them with 'etcdctl watch --prefix \"\" --rev {0}', and stop etcd",
+            revision + 1
+        );
+        ensure!(
+            is_stopped,
+            "etcd's alarm was disarmed after the cutover, so it accepts writes; stop etcd"
+        );
+        Ok(())
+    }
+
+    /// Watches over the source after the cutover at `revision`, until it no longer responds.
+    pub(super) async fn guard_source(&self, revision: Revision) -> Result<()> {
+        eprintln!(
+            "cut over at revision {revision}; checking that no write reaches etcd, until it is stopped"
+        );
+        let mut failures = 0;
+        while failures < GUARD_FAILURES_MAX {
+            match self.check_source(revision).await {
+                Ok(()) => failures = 0,
+                Err(error) if super::may_pass(&error) => {
+                    self.source.fail_over(error.to_string());
+                    failures += 1;
+                }
+                Err(error) => return Err(error),
+            }
+            sleep(GUARD_INTERVAL).await;
+        }
+        print_line("etcd no longer responds. No write was seen to reach it after the cutover.");
+        Ok(())
+    }
+}

@@ -1,0 +1,240 @@
+//! The calls to etcd. Those of one [`Source`] go to one member, so a linearizable read makes the
+//! later local ones current.
+
+use std::{collections::BTreeMap, fs::File, io::Write as _, path::Path, sync::Arc, time::Duration};
+
+use anyhow::{Context as _, Result};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use sha2::{Digest as _, Sha256};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
+    task::JoinSet,
+    time::timeout,
+};
+use tonic::{Code, Status, Streaming};
+use tripod::etcd::proto::{
+    etcdserverpb::{
+        AlarmMember, AlarmRequest, AlarmType, AuthRoleListRequest, AuthStatusRequest,
+        AuthUserListRequest, HashKvRequest, HashKvResponse, LeaseLeasesRequest,
+        LeaseTimeToLiveRequest, RangeRequest, ResponseHeader, SnapshotRequest, WatchCreateRequest,
+        WatchRequest, WatchResponse, alarm_request::AlarmAction,
+        maintenance_client::MaintenanceClient, watch_client::WatchClient,
+        watch_request::RequestUnion,
+    },
+    unary::{self, Unary},
+};
+use tripod_storage::{LeaseId, Revision};
+
+use super::{target::State, transient};
+use crate::remote::{
+    client::{Client, Connection},
+    error::{Error, ErrorKind},
+};
+
+/// How long a call may take, and a stream may stall.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Memory for the events that wait while a snapshot loads. etcd sends a watcher that has fallen
+/// behind only 10,000 revisions per second.
+const BUFFER_BYTES: u32 = 256 << 20;
+/// Memory of a decoded event, in addition to its key and value.
+const EVENT_OVERHEAD_BYTES: usize = 320;
+/// Concurrent requests for the TTLs of leases.
+const LOOKUPS_MAX: usize = 64;
+/// Size of the SHA-256 that ends a snapshot.
+const CHECKSUM_BYTES: usize = 32;
+/// As a key, the lowest one. As the end of a range, no end.
+const ZERO: Bytes = Bytes::from_static(b"\0");
+
+/// A connection to one member of etcd.
+pub(super) struct Source(Connection);
+
+/// The responses of a watch on all keys.
+pub(super) struct Feed {
+    pub(super) responses: mpsc::UnboundedReceiver<(Result<WatchResponse>, OwnedSemaphorePermit)>,
+    _reader: JoinSet<()>,
+}
+
+async fn within<T>(limit: Duration, call: impl Future<Output = Result<T, Status>>) -> Result<T> {
+    let result = timeout(limit, call).await.map_err(|_| Error::timeout());
+    result.and_then(|result| Ok(result?)).context("a request to etcd failed")
+}
+
+async fn next<T>(stream: &mut Streaming<T>) -> Result<T> {
+    let message = within(STALL_TIMEOUT, stream.message()).await?;
+    message.ok_or_else(|| transient("etcd has closed a stream"))
+}
+
+impl Source {
+    pub(super) async fn connect(client: &Client) -> Result<Self> {
+        Ok(Self(client.dial().await.context("failed to connect to etcd")?))
+    }
+
+    async fn call<R: Unary>(&self, request: R) -> Result<R::Response> {
+        within(CALL_TIMEOUT, unary::send(self.0.clone(), &request)).await
+    }
+
+    async fn read_at(&self, revision: Revision) -> Result<ResponseHeader> {
+        let request = RangeRequest { key: ZERO, revision, count_only: true, ..Default::default() };
+        Ok(self.call(request).await?.header.unwrap_or_default())
+    }
+
+    /// Returns the header of a linearizable read.
+    pub(super) async fn header(&self) -> Result<ResponseHeader> {
+        self.read_at(0).await
+    }
+
+    /// Like [`Source::header`], but fails unless the caller is an administrator.
+    pub(super) async fn check_root(&self) -> Result<ResponseHeader> {
+        self.call(AuthRoleListRequest {}).await?;
+        self.header().await
+    }
+
+    /// Returns the compact revision if it is above `revision`, which must exist.
+    pub(super) async fn compacted_past(&self, revision: Revision) -> Result<Option<Revision>> {
+        let revision = revision.max(1);
+        match self.read_at(revision).await {
+            Err(error)
+                if error
+                    .downcast_ref()
+                    .is_some_and(|it: &Error| it.kind == ErrorKind::Compacted) => {}
+            result => return result.map(|_| None),
+        }
+        // Only a watch reports it cheaply.
+        let mut responses = self.start_watch(Bytes::new(), revision).await?;
+        Ok(Some(next(&mut responses).await?.compact_revision).filter(|it| *it > revision))
+    }
+
+    /// Returns a watch's responses after the one that confirms it.
+    async fn start_watch(
+        &self,
+        range_end: Bytes,
+        from: Revision,
+    ) -> Result<Streaming<WatchResponse>> {
+        let create =
+            WatchCreateRequest { key: ZERO, range_end, start_revision: from, ..Default::default() };
+        let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let mut client = WatchClient::new(self.0.clone()).max_decoding_message_size(usize::MAX);
+        let call = client.watch(stream::iter([create]).chain(stream::pending()));
+        let mut responses = within(CALL_TIMEOUT, call).await?.into_inner();
+        let created = next(&mut responses).await?;
+        if created.canceled {
+            let (_, reason) = created
+                .cancel_reason
+                .rsplit_once("desc = ")
+                .unwrap_or(("", &created.cancel_reason));
+            return Err(transient(reason)).context("etcd has refused to watch all keys");
+        }
+        Ok(responses)
+    }
+
+    /// Watches all keys from a revision, or from now if it is 0.
+    pub(super) async fn watch(&self, from: Revision) -> Result<Feed> {
+        let mut stream = self.start_watch(ZERO, from).await?;
+        let ((sender, responses), mut reader) = (mpsc::unbounded_channel(), JoinSet::new());
+        let room = Arc::new(Semaphore::new(BUFFER_BYTES as usize));
+        reader.spawn(async move {
+            while let Some(response) = stream.next().await {
+                let bytes = response.as_ref().map_or(0, |response| {
+                    prost::Message::encoded_len(response)
+                        + (1 + response.events.len()) * EVENT_OVERHEAD_BYTES
+                });
+                let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(BUFFER_BYTES);
+                let Ok(permit) = Arc::clone(&room).acquire_many_owned(bytes).await else { return };
+                let response =
+                    response.map_err(Error::from).context("the watch of etcd has failed");
+                // The receiver is dropped together with this task.
+                let _ = sender.send((response, permit));
+            }
+        });
+        Ok(Feed { responses, _reader: reader })
+    }
+
+    /// Saves a verified snapshot to an unnamed file in `dir`. `progress` gets the bytes so far and in all.
+    pub(super) async fn snapshot(&self, dir: &Path, progress: impl Fn(u64, u64)) -> Result<File> {
+        let failure =
+            || format!("failed to save a snapshot in {}; choose another --temp-dir", dir.display());
+        let mut file = tempfile::tempfile_in(dir).with_context(failure)?;
+        let mut client = MaintenanceClient::new(self.0.clone());
+        let mut stream =
+            within(STALL_TIMEOUT, client.snapshot(SnapshotRequest {})).await?.into_inner();
+        let (mut hash, mut bytes) = (Sha256::new(), 0);
+        loop {
+            let message = next(&mut stream).await?;
+            if message.remaining_bytes == 0 && message.blob.len() == CHECKSUM_BYTES {
+                let is_intact = hash.finalize()[..] == message.blob[..];
+                return is_intact
+                    .then_some(file)
+                    .ok_or_else(|| transient("the snapshot's checksum is wrong"));
+            }
+            hash.update(&message.blob);
+            file.write_all(&message.blob).with_context(failure)?;
+            bytes += message.blob.len() as u64;
+            progress(bytes, bytes + message.remaining_bytes);
+        }
+    }
+
+    /// Returns whether the target is known to have the current users and roles. Only a snapshot has
+    /// their passwords.
+    pub(super) async fn has_same_users(&self, target: &State) -> Result<bool> {
+        let status = unary::send(self.0.clone(), &AuthStatusRequest {});
+        let status = async {
+            match status.await {
+                Err(status) if status.code() == Code::Unimplemented => Ok(None),
+                result => result.map(Some),
+            }
+        };
+        if let Some(status) = within(CALL_TIMEOUT, status).await? {
+            let source = (status.enabled, status.auth_revision.max(1));
+            return Ok(source == (target.auth_enabled, target.auth_revision));
+        }
+        // etcd 3.4 does not report the revision.
+        Ok(target.auth_revision == 1
+            && self.call(AuthUserListRequest {}).await?.users.is_empty()
+            && self.call(AuthRoleListRequest {}).await?.roles.is_empty())
+    }
+
+    /// Returns the granted TTL of each lease, in seconds. Does not ask again for `known` ones.
+    pub(super) async fn leases(
+        &self,
+        known: &BTreeMap<LeaseId, i64>,
+    ) -> Result<BTreeMap<LeaseId, i64>> {
+        let ids = self.call(LeaseLeasesRequest {}).await?.leases.into_iter().map(|lease| lease.id);
+        let ttl = async |id| match known.get(&id) {
+            Some(ttl_s) => Ok((id, *ttl_s)),
+            None => self
+                .call(LeaseTimeToLiveRequest { id, keys: false })
+                .await
+                .map(|it| (id, it.granted_ttl)),
+        };
+        let mut leases: BTreeMap<_, _> =
+            stream::iter(ids.map(ttl)).buffer_unordered(LOOKUPS_MAX).try_collect().await?;
+        // Those were revoked after the listing.
+        leases.retain(|_, ttl_s| *ttl_s > 0);
+        Ok(leases)
+    }
+
+    /// Hashes the whole history. It takes time for each byte, so there is no timeout.
+    pub(super) async fn hash(&self) -> Result<HashKvResponse> {
+        let hash = unary::send(self.0.clone(), &HashKvRequest { revision: 0 }).await;
+        hash.map_err(Error::from).context("failed to hash etcd")
+    }
+
+    pub(super) async fn alarms(&self) -> Result<Vec<AlarmMember>> {
+        Ok(self.call(AlarmRequest::default()).await?.alarms)
+    }
+
+    /// Returns whether an alarm stops all writes.
+    pub(super) async fn is_stopped(&self) -> Result<bool> {
+        Ok(self.alarms().await?.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt))
+    }
+
+    /// Raises or clears the alarm with this `id`. Unlike `NOSPACE`, `CORRUPT` also stops deletes,
+    /// compactions and the expiry of leases.
+    pub(super) async fn set_stopped(&self, id: u64, is_stopped: bool) -> Result<()> {
+        let action = if is_stopped { AlarmAction::Activate } else { AlarmAction::Deactivate };
+        let alarm = AlarmType::Corrupt.into();
+        self.call(AlarmRequest { action: action.into(), member_id: id, alarm }).await.map(drop)
+    }
+}

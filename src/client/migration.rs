@@ -1,0 +1,50 @@
+//! The target's side of `tripod migrate`.
+
+use tripod_storage::{
+    Rejected, Revision,
+    auth::AccessRequest,
+    command::Command,
+    migration::{Migration, Part},
+};
+
+use super::{AuthStatus, Client, ClientResult, Error};
+
+/// How far a migration has got, apart from the revision.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MigrationStatus {
+    pub(crate) migration: Option<Migration>,
+    pub(crate) compact_revision: Revision,
+    pub(crate) auth: AuthStatus,
+}
+
+impl Client {
+    /// Applies `part`, if there is one, and returns the linearizable state of the migration.
+    ///
+    /// # Errors
+    /// Returns [`Rejected::Migration`], or fails if the cluster is unavailable.
+    pub(crate) async fn migrate(&self, part: Option<Part>) -> ClientResult<MigrationStatus> {
+        self.check_permission_synced(&AccessRequest::Admin).await?;
+        self.check_reserved_access()?;
+        match part {
+            Some(part) => {
+                self.check_size(part.data.len())?;
+                self.propose(Command::Migrate(Box::new(part))).await?;
+            }
+            None => self.read_index().await?,
+        }
+        let state = self.node.state().read();
+        let auth = AuthStatus { enabled: state.is_auth_enabled(), revision: state.auth_revision() };
+        let (migration, compact_revision) = (state.migration(), state.compact_revision());
+        Ok((self.header(state.revision()), MigrationStatus { migration, compact_revision, auth }))
+    }
+
+    /// Waits until a read of keys is linearizable. Until a cutover, the latest ones are in etcd.
+    pub(super) async fn sync_keys(&self) -> Result<(), Error> {
+        self.submitter.read_index().await?;
+        if self.node.state().read().is_migrating() {
+            Err(Rejected::Migrating.into())
+        } else {
+            Ok(())
+        }
+    }
+}
