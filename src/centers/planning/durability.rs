@@ -89,8 +89,12 @@ pub fn next_ack_set(
         // The current set has lost its majority, so it is safe to replace it entirely. A smaller
         // set than the site could not grow without its members, so one of them would block writes.
         let size = if current.is_empty() { expected.max(remote.len()) } else { remote.len() };
-        let caught_up = remote.iter().filter(|id| is_caught_up(**id));
-        return (caught_up.count() >= majority(size)).then(|| remote.to_vec());
+        let caught_up: Vec<u64> = remote.iter().copied().filter(|id| is_caught_up(*id)).collect();
+        // In a site of two, that one is needed anyway, so it need not wait for a replacement.
+        if size == 2 && remaining == 1 && caught_up.len() == 1 && current.contains(&caught_up[0]) {
+            return Some(caught_up);
+        }
+        return (caught_up.len() >= majority(size)).then(|| remote.to_vec());
     }
     // A promotion finds the latest set only if each change reaches a majority of the set that it
     // made current before the next one starts. Removed members can no longer be told.
@@ -164,6 +168,8 @@ mod tests {
         assert_eq!(next(&[1, 2, 3], &[1, 2, 3], &[]), None, "lagging members stay in the set");
         assert_eq!(next(&[1, 2, 3], &[2, 3], &[3]), None, "member 2 is not caught up");
         assert_eq!(next(&[1, 2, 3], &[2, 3], &[2, 3]), Some(vec![2, 3]));
+        assert_eq!(next(&[1, 2], &[2, 3], &[2]), Some(vec![2]), "member 3 replaces member 1");
+        assert_eq!(next(&[1, 2], &[2, 3], &[3]), None);
         assert_eq!(next(&[1, 2, 3], &[], &[]), None);
         assert_eq!(next(&[1, 2, 3], &[4], &[4]), Some(vec![4]), "another site");
     }

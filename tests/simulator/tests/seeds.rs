@@ -109,6 +109,8 @@ regressions! {
     member_of_three_centers_repairs_itself = 1_012_000_029,
     new_voter_with_an_early_log_admits_its_leader = 1_000_630_031,
     outdated_majority_is_reported_before_raft_runs = 1_000_610_101,
+    site_writes_continue_while_one_of_two_remote_members_is_replaced = 1_005_490_016,
+    log_is_purged_in_one_place = 1_772_028,
 }
 
 #[test]
