@@ -5,6 +5,7 @@
 
 mod admission;
 mod history;
+mod joining;
 pub(crate) mod snapshots;
 
 use std::{
@@ -19,7 +20,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt as _, stream::FuturesOrdered};
-use openraft::{async_runtime::WatchReceiver, raft::AppendEntriesResponse};
+use openraft::raft::AppendEntriesResponse;
 use parking_lot::{Mutex, RwLock};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
@@ -39,7 +40,6 @@ use crate::{
     members::Members,
     metrics::MeteredStream,
     peer::{
-        info::{ClusterInfo, ClusterMember},
         network::{CallHandler, Network},
         transport::{Lane, PeerIdentity, PeerStream},
         wire::{
@@ -52,7 +52,7 @@ use crate::{
         route::{Route, Routes},
         shared_state::SharedState,
     },
-    types::{Batch, NodeId, Peer, Vote, voters},
+    types::{Batch, NodeId, Vote},
 };
 
 /// Maximum number of inbound peer connections. Each member of a seven-member cluster needs about
@@ -312,38 +312,6 @@ impl PeerServer {
             io::ErrorKind::PermissionDenied,
             format!("member {:x} of cluster {:x}: {status:?}", hello.from, hello.cluster_id),
         ))
-    }
-
-    /// Sends the cluster information, which is the only message on this lane.
-    async fn serve_info(&self, mut writer: Writer) -> io::Result<()> {
-        let info = self.info();
-        send(&mut writer, &reply_frame(0, &info)?).await
-    }
-
-    fn info(&self) -> ClusterInfo {
-        let metrics = self.raft.metrics();
-        let membership = metrics.borrow_watched().membership_config.clone();
-        let membership = membership.membership();
-        let voters = voters(membership);
-        let state = self.state.read();
-        let member = |(id, peer): (&NodeId, &Peer)| {
-            let name = state.member_attributes(*id).map(|attributes| attributes.name.clone());
-            let member = ClusterMember {
-                name: name.unwrap_or_default(),
-                peer_urls: peer.peer_urls.clone(),
-                is_learner: !voters.contains(id),
-            };
-            (*id, member)
-        };
-        // A new member replays the memberships of the past until it reaches its own addition. It must
-        // not offer their unused IDs to a joining member.
-        let is_listed = membership.get_node(&self.node_id).is_some();
-        let members = membership.nodes().map(member);
-        ClusterInfo {
-            cluster_id: self.cluster_id,
-            members: members.filter(|(_, it)| is_listed || !it.name.is_empty()).collect(),
-            removed: self.shared.removed(),
-        }
     }
 
     /// Serves AppendEntries requests in order. Pipelined requests that arrive during a write share

@@ -35,8 +35,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 use tripod_storage::codec;
 
-use super::{CallHandler, ClusterInfo, PeerServer};
+use super::{CallHandler, PeerServer};
 use crate::{
+    ClusterInfo,
     fatal::{Divergence, Failure},
     log::{
         landmarks::{Landmarks, are_incompatible, batch_id},
