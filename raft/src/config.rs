@@ -34,6 +34,8 @@ pub struct Config {
     /// URLs on the hosts of all intended members. While this member has no leader, its membership
     /// may be outdated, so it admits an unknown peer whose certificate is valid for one of them.
     pub expected_urls: Vec<String>,
+    /// Whether the leader grants a [`JoinRequest`](crate::JoinRequest).
+    pub accepts_joins: bool,
     /// Time between leader heartbeats, in milliseconds. Set it near the longest round trip
     /// between members.
     pub heartbeat_interval_ms: u64,
@@ -114,6 +116,7 @@ impl Config {
             wal_dir: None,
             peer_urls: Vec::new(),
             expected_urls: Vec::new(),
+            accepts_joins: false,
             heartbeat_interval_ms: 100,
             election_timeout_ms: 1_000,
             pre_vote: true,

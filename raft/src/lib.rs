@@ -58,7 +58,7 @@ pub use log::restored::{bootstrap_restored, bootstrap_restored_with_learners};
 pub use log::stopped::{LogSummary, NewEpoch, StoppedLog};
 pub use metrics::{Distribution, Histogram, MetricsSnapshot, PeerStats};
 pub use node::{RaftNode, SiteLoss, WeakRaftNode};
-pub use peer::info::{ClusterInfo, ClusterMember};
+pub use peer::info::{ClusterInfo, ClusterMember, JoinRequest};
 pub use peer::link_test::LinkTest;
 pub use peer::network::CallHandler;
 pub use peer::transport::{Lane, PeerCertificate, PeerIdentity, PeerStream, PeerTransport};

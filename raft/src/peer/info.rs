@@ -1,7 +1,7 @@
 //! Lets a joining member that has no ID yet discover the cluster behind a set of peer URLs.
 //!
 //! The request is a handshake on a dedicated lane, with member and cluster ID 0. The response is a
-//! single frame that reveals no more than the member list.
+//! single frame that reveals no more than the member list. A [`JoinRequest`] may follow it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,8 +9,11 @@ use std::{
     time::Duration,
 };
 
-use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWriteExt},
+    time::timeout,
+};
 use tripod_storage::{
     codec,
     version::{FORMAT_VERSION_MAX, FormatVersion},
@@ -19,7 +22,7 @@ use tripod_storage::{
 use crate::{
     peer::{
         transport::{Lane, PeerStream, PeerTransport},
-        wire::{self, FrameReader, Hello, Status, WELCOME_BYTES, Welcome, kind},
+        wire::{self, FrameReader, HELLO_BYTES, Hello, Status, WELCOME_BYTES, Welcome, kind},
     },
     types::NodeId,
     versions::VersionRange,
@@ -27,6 +30,8 @@ use crate::{
 
 /// Timeout for the whole request.
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for a request to join, which waits for a read and a membership change.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A cluster as one of its members sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,21 +100,93 @@ impl ClusterInfo {
         urls: &[String],
         version_max: FormatVersion,
     ) -> io::Result<Self> {
-        let versions = VersionRange::up_to(version_max);
         let request = async {
-            let mut stream = transport.connect(urls, Lane::Info).await?;
-            let hello = Hello { versions, lane: Lane::Info, cluster_id: 0, from: 0, to: 0 };
-            handshake(&mut stream, &hello).await?;
-            let response = FrameReader::new(stream).next().await?;
-            let response = response.ok_or(io::ErrorKind::UnexpectedEof)?;
-            if response.kind != kind::REPLY {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected response"));
-            }
-            codec::decode(&response.body)
-                .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+            let stream = connect(transport, urls, version_max).await?;
+            read_reply(&mut FrameReader::new(stream)).await
         };
-        tokio::time::timeout(TIMEOUT, request)
-            .await
-            .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+        timeout(TIMEOUT, request).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
     }
+
+    /// Answers a [`ClusterInfo::fetch`] on `stream`, for a member that does not run Raft yet.
+    ///
+    /// # Errors
+    /// Fails if the peer wants anything else, or the connection fails.
+    pub async fn serve(
+        &self,
+        mut stream: Box<dyn PeerStream>,
+        version_max: FormatVersion,
+    ) -> io::Result<()> {
+        let respond = async {
+            let mut hello = [0; HELLO_BYTES];
+            stream.read_exact(&mut hello).await?;
+            if Hello::decode(&hello)?.lane != Lane::Info {
+                return Err(io::Error::from(io::ErrorKind::Unsupported));
+            }
+            let versions = VersionRange::up_to(version_max);
+            stream
+                .write_all(&Welcome { versions, status: Status::Accepted, id: 0 }.encode())
+                .await?;
+            stream.write_all(&wire::encode_frame(kind::REPLY, 0, &[&codec::encode(self)])?).await?;
+            stream.flush().await
+        };
+        timeout(TIMEOUT, respond).await?
+    }
+}
+
+/// A request to become a voter. It replaces the member at the same URLs, if there is one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinRequest {
+    /// An ID that has never been used, not even in a request that failed.
+    pub id: NodeId,
+    /// The peer URLs of the requester.
+    pub peer_urls: Vec<String>,
+}
+
+impl JoinRequest {
+    /// Sends the request to the member at `urls`. Returns the cluster ID once the change is
+    /// committed.
+    ///
+    /// # Errors
+    /// Fails unless that member is the leader, [accepts joins](crate::Config::accepts_joins) and
+    /// can make the change.
+    pub async fn send(
+        &self,
+        transport: &dyn PeerTransport,
+        urls: &[String],
+        version_max: FormatVersion,
+    ) -> io::Result<u64> {
+        let request = async {
+            let (reader, mut writer) =
+                tokio::io::split(connect(transport, urls, version_max).await?);
+            let mut reader = FrameReader::new(reader);
+            let info: ClusterInfo = read_reply(&mut reader).await?;
+            writer.write_all(&wire::encode_frame(kind::JOIN, 0, &[&codec::encode(self)])?).await?;
+            writer.flush().await?;
+            let result: Result<(), String> = read_reply(&mut reader).await?;
+            result.map(|()| info.cluster_id).map_err(io::Error::other)
+        };
+        timeout(JOIN_TIMEOUT, request).await?
+    }
+}
+
+async fn connect(
+    transport: &dyn PeerTransport,
+    urls: &[String],
+    version_max: FormatVersion,
+) -> io::Result<Box<dyn PeerStream>> {
+    let mut stream = transport.connect(urls, Lane::Info).await?;
+    let versions = VersionRange::up_to(version_max);
+    let hello = Hello { versions, lane: Lane::Info, cluster_id: 0, from: 0, to: 0 };
+    handshake(&mut stream, &hello).await?;
+    Ok(stream)
+}
+
+async fn read_reply<T: DeserializeOwned>(
+    reader: &mut FrameReader<impl AsyncRead + Unpin>,
+) -> io::Result<T> {
+    let response = reader.next().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+    if response.kind != kind::REPLY {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected response"));
+    }
+    codec::decode(&response.body).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }

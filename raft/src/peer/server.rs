@@ -107,6 +107,8 @@ pub(crate) struct PeerServer {
     initial_peer_urls: Vec<String>,
     /// See [`Config::expected_urls`].
     expected_urls: Vec<String>,
+    /// See [`Config::accepts_joins`].
+    accepts_joins: bool,
     /// Limits the handshakes that ask other members about an unknown peer.
     lookups: Semaphore,
     log: LogStore,
@@ -188,6 +190,7 @@ impl PeerServer {
             fatal,
             initial_peer_urls,
             expected_urls: config.expected_urls.clone(),
+            accepts_joins: config.accepts_joins,
             lookups: Semaphore::new(admission::LOOKUPS_MAX),
             abandoned: log.abandoned(),
             log,
@@ -260,7 +263,7 @@ impl PeerServer {
             Lane::Append => self.serve_append(hello.from, reader, writer).await,
             Lane::Control | Lane::Forward => self.serve_requests(hello.from, reader, writer).await,
             Lane::Snapshot => self.serve_snapshots(hello.from, reader, writer).await,
-            Lane::Info => self.serve_info(writer).await,
+            Lane::Info => self.serve_info(reader, writer).await,
             Lane::FetchSnapshot => self.serve_fetch(hello.from, reader, writer).await,
         }
     }

@@ -236,6 +236,8 @@ pub(crate) mod kind {
     pub(crate) const SNAPSHOT_PART: u8 = 14;
     /// From format version 5, what a member that fetches a snapshot already has.
     pub(crate) const SNAPSHOT_PROGRESS: u8 = 15;
+    /// A request to become a member, which may follow the cluster information.
+    pub(crate) const JOIN: u8 = 16;
     /// A response. Its type depends on the request with the same ID.
     pub(crate) const REPLY: u8 = 128;
 }

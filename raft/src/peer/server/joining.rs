@@ -3,18 +3,60 @@
 use std::io;
 
 use openraft::async_runtime::WatchReceiver as _;
+use tokio::sync::oneshot;
 
-use super::{PeerServer, Writer, reply_frame, send};
+use super::{HELLO_TIMEOUT, PeerServer, Reader, Writer, decode, reply_frame, send, unexpected};
 use crate::{
-    peer::info::{ClusterInfo, ClusterMember},
+    members::Change,
+    peer::{
+        addresses::same_urls,
+        info::{ClusterInfo, ClusterMember, JoinRequest},
+        wire::kind,
+    },
+    request::{responses::Dest, route::Route},
     types::{NodeId, Peer, voters},
 };
 
 impl PeerServer {
-    /// Sends the cluster information, which is the only message on this lane.
-    pub(super) async fn serve_info(&self, mut writer: Writer) -> io::Result<()> {
+    /// Sends the cluster information, and then serves the request to join that may follow.
+    pub(super) async fn serve_info(
+        &self,
+        mut reader: Reader,
+        mut writer: Writer,
+    ) -> io::Result<()> {
         let info = self.info();
-        send(&mut writer, &reply_frame(0, &info)?).await
+        send(&mut writer, &reply_frame(0, &info)?).await?;
+        if !self.accepts_joins {
+            return Ok(());
+        }
+        // Most peers only want the information, and hang up.
+        let Ok(Some(frame)) = reader.next_within(HELLO_TIMEOUT).await else { return Ok(()) };
+        if frame.kind != kind::JOIN {
+            return Err(unexpected(frame.kind));
+        }
+        let result = self.admit(decode(&frame.body)?, &info).await;
+        send(&mut writer, &reply_frame(frame.id, &result)?).await
+    }
+
+    /// Adds the requester, in place of the member that `seen` lists at its address. A delayed
+    /// request therefore cannot replace a member that has joined since.
+    async fn admit(&self, request: JoinRequest, seen: &ClusterInfo) -> Result<(), String> {
+        let JoinRequest { id, peer_urls } = request;
+        if *self.routes.borrow() != Route::Local {
+            return Err("it is not the leader".to_owned());
+        }
+        // A change that cannot commit would stay in the log, and block all others.
+        let (sender, confirmed) = oneshot::channel();
+        self.shared.queues.read(Dest::Remote(sender)).map_err(|error| error.to_string())?;
+        if !matches!(confirmed.await, Ok(Ok(_))) {
+            return Err("it has no quorum".to_owned());
+        }
+        let old = seen.members.iter().find(|(_, it)| same_urls(&it.peer_urls, &peer_urls));
+        let change = match old {
+            Some((old, _)) => Change::Replace(*old, id),
+            None => Change::AddVoter(id, Peer { peer_urls, ..Peer::default() }),
+        };
+        self.members.change_locally(change).await.map_err(|error| error.to_string())
     }
 
     fn info(&self) -> ClusterInfo {
