@@ -316,6 +316,12 @@ pub(super) enum MemberCommand {
     },
     /// Remove a member
     Remove(Positional),
+    /// Remove every member that has none of the given peer URLs (Tripod only)
+    Retain {
+        /// Comma-separated peer URLs of the members to keep
+        #[arg(long, default_value = "")]
+        peer_urls: String,
+    },
     /// Change a member's peer URLs
     Update {
         #[command(flatten)]

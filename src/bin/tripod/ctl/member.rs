@@ -1,9 +1,11 @@
 //! The `member` and `move-leader` commands.
 
+use std::time::Duration;
+
 use tripod::{
     config::Urls,
     etcd::proto::etcdserverpb::{
-        MemberAddRequest, MemberListRequest, MemberListResponse, MemberPromoteRequest,
+        Member, MemberAddRequest, MemberListRequest, MemberListResponse, MemberPromoteRequest,
         MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, StatusRequest,
     },
 };
@@ -20,6 +22,11 @@ use crate::remote::{
     flags::GlobalFlags,
 };
 
+/// How many removals of `member retain` may fail, as one does while a removed leader is replaced.
+const RETAIN_FAILURES_MAX: u32 = 5;
+/// Delay after such a failure.
+const RETAIN_BACKOFF: Duration = Duration::from_secs(1);
+
 /// Runs a `member` subcommand.
 pub(super) async fn run(session: &Session, command: MemberCommand) -> Result<(), Exit> {
     match command {
@@ -27,6 +34,7 @@ pub(super) async fn run(session: &Session, command: MemberCommand) -> Result<(),
             add(session, &name, &peer_urls, learner).await
         }
         MemberCommand::Remove(args) => remove(session, &args).await,
+        MemberCommand::Retain { peer_urls } => retain(session, &peer_urls).await,
         MemberCommand::Update { id, peer_urls } => update(session, &id, &peer_urls).await,
         MemberCommand::List { consistency, .. } => {
             let linearizable = !kv::is_serializable(&consistency)?;
@@ -96,6 +104,31 @@ async fn remove(session: &Session, args: &Positional) -> Result<(), Exit> {
     let id = member_id(args)?;
     let response = session.client.call(Retry::Never, &MemberRemoveRequest { id }).await?;
     session.print(&Output::MemberRemove(id, &response))
+}
+
+/// Removes the members that are not at `urls`, one at a time.
+async fn retain(session: &Session, urls: &str) -> Result<(), Exit> {
+    let kept = peer_urls(urls)?;
+    let is_kept = |member: &Member| member.peer_ur_ls.iter().any(|url| kept.contains(url));
+    let mut failures = 0;
+    loop {
+        let members = list(&session.client, true).await?.members;
+        if !members.iter().any(is_kept) {
+            let message = format!("no member is at {urls}; take the URLs from 'member list'");
+            return Err(Exit::new(FAILED, message));
+        }
+        let Some(id) = members.iter().find(|it| !is_kept(it)).map(|it| it.id) else {
+            return Ok(());
+        };
+        match session.client.call(Retry::Never, &MemberRemoveRequest { id }).await {
+            Ok(response) => session.print(&Output::MemberRemove(id, &response))?,
+            Err(error) if failures == RETAIN_FAILURES_MAX => return Err(error.into()),
+            Err(_) => {
+                failures += 1;
+                tokio::time::sleep(RETAIN_BACKOFF).await;
+            }
+        }
+    }
 }
 
 async fn update(session: &Session, args: &Positional, urls: &str) -> Result<(), Exit> {
