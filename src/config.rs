@@ -280,6 +280,9 @@ pub struct Config {
     /// Lifetime of a simple token after its last use, in seconds.
     #[serde(rename = "auth-token-ttl")]
     pub auth_token_ttl_s: u64,
+    /// Whether to enable authentication before serving. A missing user `root` is created without
+    /// a password.
+    pub enable_auth: bool,
 
     // ---- monitoring
     /// Level of detail of exported metrics.
@@ -414,6 +417,7 @@ impl Default for Config {
             auth_token: "simple".to_owned(),
             bcrypt_cost: 10,
             auth_token_ttl_s: 300,
+            enable_auth: false,
             metrics: MetricsLevel::Basic,
             enable_pprof: false,
             warning_apply_duration: Duration::from_millis(100),

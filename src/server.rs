@@ -14,6 +14,7 @@ mod corruption;
 mod dirs;
 #[cfg(feature = "dns-discovery")]
 mod discovery;
+mod enable_auth;
 #[cfg(feature = "kubernetes")]
 mod encryption;
 mod enroll;
@@ -446,6 +447,7 @@ impl Member {
         cluster_version::try_raise(&self.node).await;
         // Clients send any request to a ready member, so wait until a pending voter is promoted.
         self.node.wait_joined().await;
+        enable_auth::if_configured(&self.client, config).await;
         // With an empty store, a lost log would look like a first start and acknowledged writes
         // would vanish silently.
         if !self.node.flush().await {

@@ -63,6 +63,8 @@ pub enum ConfigError {
     BcryptCost(u32),
     #[error("--auth-token-ttl must be >0")]
     AuthTokenTtl,
+    #[error("--enable-auth requires --client-cert-auth, because root has no password")]
+    EnableAuth,
     #[error("--compact-hash-check-time must be >0 (set to {0})")]
     CompactHashCheckTime(String),
     #[error(
@@ -275,6 +277,9 @@ impl Config {
         }
         if self.auth_token_ttl_s == 0 {
             return Err(ConfigError::AuthTokenTtl);
+        }
+        if self.enable_auth && !self.client_transport_security.client_cert_auth {
+            return Err(ConfigError::EnableAuth);
         }
         Ok(())
     }

@@ -180,6 +180,7 @@ static SECURITY: &[Flag] = &[
 static AUTH: &[Flag] = &[
     set(&["auth-token"], "auth-token", Str, "simple", "Token type: 'simple' or 'jwt,pub-key=..,priv-key=..,sign-method=..,ttl=..'."),
     set(&["auth-token-ttl"], "auth-token-ttl", Uint, "300", "Seconds after which an unused simple token expires."),
+    set(&["enable-auth"], "enable-auth", Bool, "false", "Enable authentication before serving; a missing user root is created without a password, for a certificate with that common name."),
     set(&["bcrypt-cost"], "bcrypt-cost", Uint32, "10", "bcrypt cost for password hashes (4 to 31)."),
     set(&["cors"], "cors", Str, "*", "Comma-separated allowed CORS origins."),
 ];
