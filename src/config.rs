@@ -226,6 +226,9 @@ pub struct Config {
     pub dns_resolver: Option<SocketAddr>,
     /// Whether to bootstrap a cluster or join one.
     pub initial_cluster_state: ClusterState,
+    /// Whether this member, when it has no data, joins the members of `initial_cluster` by itself,
+    /// and whether it lets others do so as the leader.
+    pub auto_join: bool,
     /// Mixed into cluster and member IDs, to distinguish clusters with the same URLs.
     pub initial_cluster_token: String,
     /// Reject membership changes that would cause a loss of quorum.
@@ -396,6 +399,7 @@ impl Default for Config {
             discovery_srv_name: String::new(),
             dns_resolver: None,
             initial_cluster_state: ClusterState::New,
+            auto_join: false,
             initial_cluster_token: "etcd-cluster".to_owned(),
             strict_reconfig_check: true,
             pre_vote: true,

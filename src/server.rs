@@ -5,6 +5,7 @@
 //! order.
 
 mod audit;
+mod auto_join;
 mod certificates;
 mod clients;
 mod cluster_version;
@@ -239,7 +240,7 @@ impl Member {
         } else {
             dirs::reject_etcd_data(&config, &member_dir)?;
             tokio::select! {
-                joined = join::first_start(&config, &*transport, &dependencies) => joined?,
+                ids = join::first_start(&config, &*transport, tls.as_ref(), &dependencies) => ids?,
                 error = fenced() => return Err(error),
             }
         };

@@ -82,6 +82,8 @@ pub enum ConfigError {
         "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \"discovery-endpoints\" or \"discovery-srv\""
     )]
     Bootstrap,
+    #[error("--auto-join cannot be combined with {0}")]
+    AutoJoin(&'static str),
     #[error("--name must not be empty")]
     NoName,
     #[error("{0}")]
@@ -180,6 +182,7 @@ impl Config {
         self.validate_timing()?;
         self.auto_compaction()?;
         self.validate_auth()?;
+        self.validate_auto_join()?;
         self.initial_cluster.check_duplicates().map_err(ConfigError::Cluster)?;
         if !(FORMAT_VERSION_MIN..=FORMAT_VERSION_MAX).contains(&self.format_version_max) {
             return Err(ConfigError::ClusterVersionMax(self.format_version_max));
@@ -268,6 +271,22 @@ impl Config {
             return Err(ConfigError::ElectionTooLong(election_ms));
         }
         Ok(())
+    }
+
+    fn validate_auto_join(&self) -> Result<(), ConfigError> {
+        let conflicts = [
+            (!self.center_members.is_empty(), "--center-members"),
+            (!self.initial_learners.is_empty(), "--initial-learners"),
+            // DNS may list only some members, and a bootstrap needs an answer from all.
+            (!self.discovery_srv.is_empty(), "--discovery-srv"),
+            // Two directories cannot be set aside atomically.
+            (self.separate_wal_dir().is_some(), "--wal-dir"),
+            (self.listen_peer_urls.iter().any(|url| url.scheme().is_unix()), "a Unix peer socket"),
+        ];
+        match conflicts.into_iter().find(|(is_set, _)| self.auto_join && *is_set) {
+            Some((_, setting)) => Err(ConfigError::AutoJoin(setting)),
+            None => Ok(()),
+        }
     }
 
     fn validate_auth(&self) -> Result<(), ConfigError> {

@@ -10,6 +10,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    sync::Arc,
     time::Duration,
 };
 
@@ -20,8 +21,11 @@ use tokio::{
 };
 use tripod_raft::{ClusterInfo, PeerTransport};
 
-use super::{Dependencies, StartError, State, enroll::enroll, identity};
-use crate::config::{ClusterState, Config, InitialCluster, Url, Urls};
+use super::{Dependencies, StartError, State, auto_join, enroll::enroll, identity};
+use crate::{
+    config::{ClusterState, Config, InitialCluster, Url, Urls},
+    net::peer::PeerSecurity,
+};
 
 /// How long to retry, since a newly added member may not be known to all peers yet.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -147,12 +151,16 @@ pub enum JoinError {
 pub(super) async fn first_start(
     config: &Config,
     transport: &dyn PeerTransport,
+    tls: Option<&Arc<dyn PeerSecurity>>,
     dependencies: &Dependencies,
 ) -> Result<Option<Joined>, StartError> {
     if let Join::Through(endpoints) = &dependencies.join {
         return Ok(Some(enroll(config, endpoints, &dependencies.state).await?));
     }
     config.validate_bootstrap()?;
+    if config.auto_join {
+        return auto_join::first_start(config, transport, tls, dependencies).await;
+    }
     if config.initial_cluster_state == ClusterState::Existing {
         return Ok(Some(join(config, transport, &dependencies.state).await?));
     }

@@ -5,7 +5,9 @@ use std::{fmt, pin::pin, time::Duration};
 
 use futures::future::OptionFuture;
 
-use super::{Dependencies, MEMBER_DIR, Member, StartError, dirs, supervisor::Supervisor};
+use super::{
+    Dependencies, MEMBER_DIR, Member, StartError, auto_join, dirs, supervisor::Supervisor,
+};
 use crate::config::Config;
 
 /// How long to wait for a member that was stopped during its start to close its files.
@@ -132,6 +134,10 @@ pub async fn run(
             member = start => member.map(Some),
             () = &mut stop => Ok(None),
         };
+        if member.as_ref().is_err_and(|error| auto_join::may_rejoin(&config, error)) {
+            auto_join::set_data_aside(&config).await?;
+            continue;
+        }
         let Ok(Some(member)) = member else {
             if let Some(supervisor) = &mut supervisor {
                 supervisor.close().await;
@@ -161,6 +167,13 @@ pub async fn run(
         host.stopping(&State::Stopped).await;
         if let Err(error) = next {
             let _ = tokio::time::timeout(ABORT_TIMEOUT, member.abort()).await;
+            // A supervisor that restarts it at once would undo the removal.
+            if auto_join::may_rejoin(&config, &error) {
+                let reason = "it was removed; stop it, or restart it to join again".to_owned();
+                tracing::warn!(reason, "not a member anymore");
+                state.send_replace(State::WaitingToJoin { reason });
+                stop.await;
+            }
             return Err(error);
         }
         member.transfer_leadership().await;

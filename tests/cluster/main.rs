@@ -3,6 +3,7 @@
 
 mod audit;
 mod auth;
+mod auto_join;
 mod centers;
 mod certificates;
 mod chaos;

@@ -136,6 +136,7 @@ static CLUSTERING: &[Flag] = &[
     set(&["discovery-srv"], "discovery-srv", Str, "", "Domain for DNS SRV discovery of the initial members; set TRIPOD_DNS_RESOLVER=IP:PORT to override the DNS server."),
     set(&["discovery-srv-name"], "discovery-srv-name", Str, "", "SRV service name suffix, as in _etcd-server-ssl-NAME._tcp."),
     set(&["initial-cluster-state"], "initial-cluster-state", Str, "new", "'new' to bootstrap a cluster, 'existing' to join one."),
+    set(&["auto-join"], "auto-join", Bool, "false", "Without data, join the members of --initial-cluster under a new ID, and bootstrap only if all report that they have none; set it on every member."),
     set(&["initial-cluster-token"], "initial-cluster-token", Str, "etcd-cluster", "Token that distinguishes clusters bootstrapped with the same URLs."),
     set(&["advertise-client-urls"], "advertise-client-urls", Url, "http://localhost:2379", "Client URLs advertised to clients and other members."),
     set(&["strict-reconfig-check"], "strict-reconfig-check", Bool, "true", "Reject membership changes that would cause a loss of quorum."),
