@@ -4,6 +4,7 @@
 
 mod bench;
 mod browser;
+mod chart;
 mod clients;
 mod clients_tls_auth;
 mod ctl;

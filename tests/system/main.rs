@@ -5,6 +5,7 @@
 mod amplification;
 mod backup;
 mod centers;
+mod chart;
 mod deployed_benchmark;
 mod disk;
 mod durable_files;
