@@ -251,9 +251,11 @@ impl Scheduler {
         // The backup then has every write that was acknowledged before it started.
         let caught_up = self.node.read_index().await.map_err(io::Error::other);
         caught_up.map_err(Error::io("catch up with the leader"))?;
-        if self.has_alarm(AlarmKind::Corrupt) {
-            // Retention would replace good backups with doubtful ones.
-            let cause = io::Error::other("the CORRUPT alarm is active");
+        if let Some(alarm) =
+            [AlarmKind::Corrupt, AlarmKind::Migrating].into_iter().find(|it| self.has_alarm(*it))
+        {
+            // Retention would replace good backups with doubtful or partial ones.
+            let cause = io::Error::other(format!("the {} alarm is active", alarm.name()));
             return Err(Error::io("start a backup")(cause));
         }
         let ledger = self.ledger();

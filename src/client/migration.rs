@@ -7,7 +7,7 @@ use tripod_storage::{
     migration::{Migration, Part},
 };
 
-use super::{AuthStatus, Client, ClientResult, Error};
+use super::{AuthStatus, Client, ClientResult, ENTRY_OVERHEAD_BYTES, Error};
 
 /// How far a migration has got, apart from the revision.
 #[derive(Clone, Copy, Debug)]
@@ -15,6 +15,7 @@ pub(crate) struct MigrationStatus {
     pub(crate) migration: Option<Migration>,
     pub(crate) compact_revision: Revision,
     pub(crate) auth: AuthStatus,
+    pub(crate) part_bytes_max: usize,
 }
 
 impl Client {
@@ -35,7 +36,15 @@ impl Client {
         let state = self.node.state().read();
         let auth = AuthStatus { enabled: state.is_auth_enabled(), revision: state.auth_revision() };
         let (migration, compact_revision) = (state.migration(), state.compact_revision());
-        Ok((self.header(state.revision()), MigrationStatus { migration, compact_revision, auth }))
+        let part_bytes_max = self.limits.max_request_bytes.saturating_sub(ENTRY_OVERHEAD_BYTES);
+        let status = MigrationStatus { migration, compact_revision, auth, part_bytes_max };
+        Ok((self.header(state.revision()), status))
+    }
+
+    /// Fails until the cutover of a migration. A member that lags catches up first.
+    pub(crate) async fn check_open(&self) -> Result<(), Error> {
+        let is_migrating = self.node.state().read().is_migrating();
+        if is_migrating { Box::pin(self.sync_keys()).await } else { Ok(()) }
     }
 
     /// Waits until a read of keys is linearizable. Until a cutover, the latest ones are in etcd.

@@ -118,6 +118,8 @@ impl Client {
     pub async fn snapshot(&self) -> Result<Snapshot, Error> {
         self.check_permission(&AccessRequest::Admin)?;
         self.check_reserved_access()?;
+        // Restoring it would open a partial copy.
+        self.check_open().await?;
         let start = Instant::now();
         let slot = self.snapshots.free.clone().try_acquire_owned();
         let slot = slot.map_err(|_| Error::TooManyRequests)?;

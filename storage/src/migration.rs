@@ -24,8 +24,8 @@ use crate::{KeyValue, LeaseId, Revision, codec, etcd::AuthTables};
 
 /// Maximum size of an encoded [`Step`], and so of one revision of the source.
 pub const STEP_BYTES_MAX: usize = 256 << 20;
-/// Size of the data of a [`Part`]. It fits into etcd's default limit for requests.
-const PART_BYTES: usize = 1 << 20;
+/// Maximum size of the data of a [`Part`]. It fits into etcd's default limit for requests.
+pub const PART_BYTES_MAX: usize = 1 << 20;
 
 /// One change of a key at the source.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,6 +63,8 @@ pub enum Step {
         fence: u64,
         /// The current revision.
         revision: Revision,
+        /// The current auth revision, and whether authentication is enabled.
+        auth: (u64, bool),
         /// The source's Raft term.
         term: u64,
         /// The source's leases, with their granted TTLs in seconds.
@@ -91,14 +93,15 @@ impl Step {
         ["begin", "changes", "users", "fence", "open"].get(usize::from(*data.get(1)?)).copied()
     }
 
-    /// Returns the parts to propose, one after the other.
+    /// Returns the parts to propose, one after the other, with up to `part_bytes` of data each.
     #[must_use]
-    pub fn to_parts(&self) -> Vec<Part> {
+    pub fn to_parts(&self, part_bytes: usize) -> Vec<Part> {
+        let part_bytes = part_bytes.clamp(1, PART_BYTES_MAX);
         let bytes = Bytes::from(codec::encode(self));
         let checksum = crc32c::crc32c(&bytes);
-        let count = u32::try_from(bytes.len().div_ceil(PART_BYTES)).unwrap_or(u32::MAX);
+        let count = u32::try_from(bytes.len().div_ceil(part_bytes)).unwrap_or(u32::MAX);
         let part = |(index, data)| Part { checksum, index, count, data: bytes.slice_ref(data) };
-        (0..).zip(bytes.chunks(PART_BYTES)).map(part).collect()
+        (0..).zip(bytes.chunks(part_bytes)).map(part).collect()
     }
 }
 

@@ -18,10 +18,13 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, ValueEnum};
+use futures::future::join_all;
+use tokio::time::timeout;
 use tripod::config::duration;
 use tripod_storage::Rejected;
 
 use self::{follower::Follower, source::Source, target::Target};
+use crate::output::print_progress;
 use crate::remote::{
     self,
     client::Client,
@@ -33,6 +36,8 @@ use crate::remote::{
 /// Minimum interval between lines of progress, and the one at which an unchanged line is repeated.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
+/// How long each endpoint of the source gets to name its cluster.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before connecting again.
 const RETRY_BACKOFF: Duration = Duration::from_millis(250);
 
@@ -57,6 +62,10 @@ struct MigrateArgs {
     /// Private key for --from-cert
     #[arg(long, value_name = "FILE", requires = "from_cert")]
     from_key: Option<String>,
+    /// etcd's root user as NAME:PASSWORD, if the password has changed since the migration began
+    /// [default: --user]
+    #[arg(long, value_name = "USER")]
+    from_user: Option<String>,
     /// Directory with room for a snapshot of etcd, which is deleted after use
     #[arg(long, default_value = ".", value_name = "DIR")]
     temp_dir: PathBuf,
@@ -100,6 +109,7 @@ pub(crate) fn command() -> clap::Command {
 /// The two clusters.
 struct Migration {
     source: Client,
+    source_flags: GlobalFlags,
     target: Target,
     temp_dir: PathBuf,
     /// The last line of progress, and its time.
@@ -108,22 +118,47 @@ struct Migration {
 
 impl Migration {
     async fn new(args: MigrateArgs) -> Result<Self> {
-        let MigrateArgs { from, from_cacert, from_cert, from_key, temp_dir, mut global, .. } = args;
+        let MigrateArgs {
+            from,
+            from_cacert,
+            from_cert,
+            from_key,
+            from_user,
+            temp_dir,
+            mut global,
+            ..
+        } = args;
         global.normalize_endpoints();
         Box::pin(discover::endpoints(&mut global)).await?;
         global.prompt_for_password()?;
-        let mut source = GlobalFlags {
+        let mut later = global.clone();
+        if let Some(user) = from_user {
+            (later.user, later.password) = (user, String::new());
+            later.prompt_for_password()?;
+        }
+        let target = Target::new([Client::new(&global)?, Client::new(&later)?]);
+        let mut source_flags = GlobalFlags {
             endpoints: from,
-            cacert: from_cacert.unwrap_or(global.cacert.clone()),
-            cert: from_cert.unwrap_or(global.cert.clone()),
-            key: from_key.unwrap_or(global.key.clone()),
+            cacert: from_cacert.unwrap_or(global.cacert),
+            cert: from_cert.unwrap_or(global.cert),
+            key: from_key.unwrap_or(global.key),
             discovery_srv: String::new(),
             durability: String::new(),
-            ..global.clone()
+            ..later
         };
-        source.normalize_endpoints();
-        let (source, target) = (Client::new(&source)?, Target::new(Client::new(&global)?));
-        Ok(Self { source, target, temp_dir, reported: RefCell::default() })
+        source_flags.normalize_endpoints();
+        let source = Client::new(&source_flags)?;
+        Ok(Self { source, source_flags, target, temp_dir, reported: RefCell::default() })
+    }
+
+    /// Returns the cluster IDs of the source's endpoints that respond at once.
+    async fn source_ids(&self) -> Vec<u64> {
+        let id = async |endpoint: &String| {
+            let client = self.source.for_endpoint(&self.source_flags, endpoint).ok()?;
+            let header = async { Source::connect(&client).await?.header().await };
+            Some(timeout(PROBE_TIMEOUT, header).await.ok()?.ok()?.cluster_id)
+        };
+        join_all(self.source_flags.endpoints.iter().map(id)).await.into_iter().flatten().collect()
     }
 
     /// Checks, once and without changing anything, that both clusters respond and belong together.
@@ -136,6 +171,10 @@ impl Migration {
         let head = async { Source::connect(&self.source).await?.check_root().await }.await.context(
             "cannot read from etcd; check --from, the certificates, and that --user is its root user",
         )?;
+        ensure!(
+            self.source_ids().await.iter().all(|id| *id == head.cluster_id),
+            "--from names members of several clusters; list those of one"
+        );
         tempfile::tempfile_in(&self.temp_dir).with_context(|| {
             format!("cannot write to {}; choose another --temp-dir", self.temp_dir.display())
         })?;
@@ -175,14 +214,34 @@ impl Migration {
     async fn retry<T>(&self, mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
         loop {
             match attempt().await {
-                Err(error) if may_pass(&error) => {
+                Err(error) if self.may_pass(&error) => {
                     self.report(format!("warning: {error:#}; trying again"));
                     self.source.fail_over(error.to_string());
                     tokio::time::sleep(RETRY_BACKOFF).await;
                 }
+                Err(error) if error.downcast_ref().is_some_and(is_about_login) => {
+                    return Err(error.context(
+                        "authentication has changed; run this again with --user or --from-user",
+                    ));
+                }
                 result => return result,
             }
         }
+    }
+
+    /// Returns whether `error` is a server's or a connection's, and needs no operator.
+    fn may_pass(&self, error: &anyhow::Error) -> bool {
+        let lasting = [
+            Rejected::Migration { reason: String::new() }.to_string(),
+            Rejected::PermissionDenied.to_string(),
+            Rejected::AuthFailed.to_string(),
+            Rejected::NoSpace.to_string(),
+            tripod::client::Error::TooLarge.to_string(),
+        ];
+        error.downcast_ref::<Error>().is_some_and(|error| {
+            let lacks_user = error.kind == ErrorKind::Token && self.source_flags.user.is_empty();
+            !lacks_user && !lasting.iter().any(|text| error.message.starts_with(text))
+        })
     }
 
     /// Prints a line of progress, unless one of its kind was printed recently.
@@ -192,7 +251,7 @@ impl Migration {
             last.split(' ').next() != line.split(' ').next() || at.elapsed() >= interval
         });
         if is_due {
-            eprintln!("{line}");
+            print_progress(&line);
             self.reported.replace(Some((line, Instant::now())));
         }
     }
@@ -203,15 +262,6 @@ fn transient(message: impl Into<String>) -> anyhow::Error {
     Error::new(ErrorKind::Unavailable, message).into()
 }
 
-/// Returns whether `error` is a server's or a connection's, and needs no operator.
-fn may_pass(error: &anyhow::Error) -> bool {
-    let lasting = [
-        Rejected::Migration { reason: String::new() }.to_string(),
-        Rejected::PermissionDenied.to_string(),
-        Rejected::AuthFailed.to_string(),
-        Rejected::NoSpace.to_string(),
-        tripod::client::Error::TooLarge.to_string(),
-    ];
-    let is_lasting = |error: &Error| lasting.iter().any(|text| error.message.starts_with(text));
-    error.downcast_ref::<Error>().is_some_and(|error| !is_lasting(error))
+fn is_about_login(error: &Error) -> bool {
+    matches!(error.kind, ErrorKind::Token | ErrorKind::Login)
 }

@@ -8,3 +8,8 @@ pub(crate) use tripod::table::table;
 pub(crate) fn print_line(text: &str) {
     let _ = writeln!(std::io::stdout(), "{text}");
 }
+
+/// Prints progress or a warning. Unlike `eprintln!`, it does not panic if the terminal is gone.
+pub(crate) fn print_progress(line: &str) {
+    let _ = writeln!(std::io::stderr(), "{line}");
+}

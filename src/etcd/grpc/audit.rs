@@ -67,10 +67,10 @@ pub(super) fn describe(path: &str, request: &Bytes) -> Option<Action> {
         "Maintenance/Migrate" => {
             // A migration sends many batches of changes, which belong to the data path.
             let request: pb::MigrateRequest = read(request);
-            let name = match (request.index, Step::kind(&request.data)?) {
-                (0, name) if name != "changes" => name,
-                _ => return None,
-            };
+            let name = Step::kind(&request.data).unwrap_or("unknown");
+            if request.count == 0 || request.index > 0 || name == "changes" {
+                return None;
+            }
             ("update", "migrations", name.to_owned(), none())
         }
         "Maintenance/QuotaSet" => {
@@ -184,8 +184,11 @@ mod tests {
         }
         assert_eq!(describe("/etcdserverpb.Maintenance/Alarm", &Bytes::new()), None);
         let name = |step: Step| {
-            let request =
-                pb::MigrateRequest { data: step.to_parts().remove(0).data, ..Default::default() };
+            let request = pb::MigrateRequest {
+                count: 1,
+                data: step.to_parts(100).remove(0).data,
+                ..Default::default()
+            };
             describe("/etcdserverpb.Maintenance/Migrate", &request.encode_to_vec().into())
                 .map(|it| it.name)
         };
@@ -195,7 +198,14 @@ mod tests {
         );
         assert_eq!(name(Step::Users(Default::default())).unwrap(), "users");
         assert_eq!(
-            name(Step::Open { fence: 0, revision: 1, term: 1, leases: Vec::new() }).unwrap(),
+            name(Step::Open {
+                fence: 0,
+                revision: 1,
+                auth: (1, false),
+                term: 1,
+                leases: Vec::new()
+            })
+            .unwrap(),
             "open"
         );
     }

@@ -154,6 +154,7 @@ pub(super) async fn migrate(
         compact_revision: status.compact_revision,
         auth_enabled: status.auth.enabled,
         auth_revision: status.auth.revision,
+        part_bytes_max: status.part_bytes_max as u64,
     })
 }
 

@@ -51,6 +51,8 @@ pub(super) async fn run(
     responses: mpsc::Sender<Bytes>,
     context: CallContext,
 ) -> Result<(), Status> {
+    // Clients retry a stream that is unavailable, but not a watch that is canceled.
+    rpc.client.check_open().await?;
     let interval = rpc.options.watch_progress_interval;
     let mut session = rpc.shared_client(&context).watch_session(interval);
     if let Some(writer) = context.direct_writer.clone() {

@@ -29,8 +29,10 @@ const COUNTER_MAX: i64 = i64::MAX / 2;
 const SUB_MAX: u32 = 1 << 30;
 /// Maximum size of a key and its value. A member accepts no larger request.
 const PAIR_BYTES_MAX: usize = 10 << 20;
+/// Maximum sum of the permissions of all users. Each user gets a copy of those of its roles.
+const GRANTED_MAX: usize = 1 << 20;
 /// Maximum number of parts of a step.
-const PARTS_MAX: u32 = 1024;
+const PARTS_MAX: u32 = 1 << 16;
 /// The TTL of a lease that is only known from its keys so far.
 const TTL_UNKNOWN: i64 = 0;
 /// etcd's longest TTL, for a lease that keys refer to although the source has lost it. They would
@@ -84,18 +86,17 @@ impl StateMachine {
             Step::Changes { changes, compact_revision, .. } => {
                 self.append(&changes, compact_revision)
             }
-            Step::Users(tables) => {
-                check(bytes.len() <= AUTH_BYTES_MAX, "users and roles exceed 64 MiB")?;
-                self.replace_users(&tables)
-            }
+            Step::Users(tables) => self.replace_users(&tables),
             Step::Fence => {
                 migration.fence += 1;
                 self.tables.set_migration(migration);
                 Ok(())
             }
-            Step::Open { fence, revision, term, leases } => {
+            Step::Open { fence, revision, auth, term, leases } => {
                 check(fence == migration.fence, "another cutover or a cancel has taken over")?;
                 check(revision == self.store.revision, "the source has accepted another write")?;
+                let is_same = auth == (self.auth.revision(), self.auth.is_enabled());
+                check(is_same, "another command has replaced the users meanwhile; run this again")?;
                 check(term < COUNTER_MAX.cast_unsigned(), "the term is too high")?;
                 self.replace_leases(leases.into_iter().collect())?;
                 (migration.opened_at, migration.term_offset) = (Some(revision), term);
@@ -110,7 +111,10 @@ impl StateMachine {
     /// Returns the whole step once its last part has arrived.
     fn stage(&mut self, part: Part) -> Result<Option<Bytes>, Rejected> {
         let Part { checksum, index, count, data } = part;
-        check(index < count && count <= PARTS_MAX, "a part has an invalid index")?;
+        check(
+            index < count && count <= PARTS_MAX,
+            "a step has too many parts; raise --max-request-bytes",
+        )?;
         if count == 1 {
             return Ok(Some(data));
         }
@@ -193,9 +197,19 @@ impl StateMachine {
     }
 
     fn replace_users(&mut self, tables: &AuthTables) -> Result<(), Rejected> {
+        let sizes: BTreeMap<_, _> =
+            tables.roles.iter().map(|it| (&it.name[..], it.permissions.len())).collect();
+        let grants = tables.users.iter().flat_map(|user| &user.roles);
+        let granted: usize = grants.filter_map(|role| sizes.get(role.as_bytes())).sum();
+        check(
+            granted <= GRANTED_MAX,
+            "the users have too many permissions; grant prefixes instead",
+        )?;
+        check(tables.revision < COUNTER_MAX.cast_unsigned(), "the auth revision is too high")?;
         let Some(auth) = Auth::from_backend(tables) else {
             return check(false, "the name of a user or role is not UTF-8");
         };
+        check(auth.bytes() <= AUTH_BYTES_MAX, "users and roles exceed 64 MiB; delete unused ones")?;
         let (old, new) = (self.auth.rows(), auth.rows());
         if old != new {
             old.into_iter().for_each(|(key, _)| self.tables.set(key, None));

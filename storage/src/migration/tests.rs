@@ -17,7 +17,7 @@ use crate::{
 };
 
 fn apply(target: &mut StateMachine, step: &Step) -> Result<(), Rejected> {
-    let mut parts = step.to_parts().into_iter();
+    let mut parts = step.to_parts(PART_BYTES_MAX).into_iter();
     parts.try_for_each(|part| target.apply_one(Command::Migrate(Box::new(part))).outcome.map(drop))
 }
 
@@ -134,7 +134,7 @@ proptest! {
         load(&mut source, &mut target, usize::MAX);
         let leases = source.leases().into_iter().map(|lease| (lease.id, lease.ttl_s)).collect();
         let revision = source.revision();
-        apply(&mut target, &Step::Open { fence: 0, revision, term: 9, leases }).unwrap();
+        apply(&mut target, &Step::Open { fence: 0, revision, auth: (source.auth_revision(), false), term: 9, leases }).unwrap();
         for _ in 0..2 {
             prop_assert_eq!(target.hash_kv(0).unwrap(), source.hash_kv(0).unwrap());
             prop_assert!(pairs(&target) == pairs(&source));
@@ -164,14 +164,20 @@ fn rejects_clients_until_a_cutover_that_was_not_fenced() {
         Command::Compact(Compact { revision: 1 }),
         Command::Auth(AuthChange::RoleAdd { name: "a".into() }),
     ];
-    let open = |fence| Step::Open { fence, revision: 1, term: 2, leases: Vec::new() };
+    let open = |fence, users| Step::Open {
+        fence,
+        revision: 1,
+        auth: (users, false),
+        term: 2,
+        leases: Vec::new(),
+    };
     apply(&mut target, &Step::Fence).unwrap();
-    assert!(apply(&mut target, &open(0)).is_err());
+    assert!(apply(&mut target, &open(0, 1)).is_err() && apply(&mut target, &open(1, 2)).is_err());
     for write in writes.clone() {
         assert_eq!(target.apply_one(write).outcome, Err(Rejected::Migrating));
     }
     assert_eq!(target.alarms(), [(0, AlarmKind::Migrating)]);
-    apply(&mut target, &open(1)).unwrap();
+    apply(&mut target, &open(1, 1)).unwrap();
     assert!(writes.into_iter().all(|write| target.apply_one(write).outcome.is_ok()));
     assert_eq!(target.alarms(), []);
 }
@@ -199,10 +205,31 @@ fn malformed_changes_change_nothing() {
 }
 
 #[test]
+fn users_cannot_multiply_a_large_role() {
+    use crate::etcd::{Permission, Role, User};
+    let permission =
+        |key: u32| Permission { kind: 0, key: key.to_be_bytes().into(), range_end: Vec::new() };
+    let roles = vec![Role { name: b"r".into(), permissions: (0..2000).map(permission).collect() }];
+    let user = |name: u32| User {
+        name: name.to_string().into(),
+        roles: vec!["r".into()],
+        ..User::default()
+    };
+    let tables = |users| AuthTables {
+        users: (0..users).map(user).collect(),
+        roles: roles.clone(),
+        ..AuthTables::default()
+    };
+    assert!(apply(&mut begin(), &Step::Users(tables(2))).is_ok());
+    assert!(apply(&mut begin(), &Step::Users(tables(600))).is_err());
+}
+
+#[test]
 fn parts_survive_a_restart_and_a_snapshot() {
     let changes = vec![change(2, 0, 3 << 20)];
     let mut target = begin();
-    for part in (Step::Changes { after: 1, changes, compact_revision: -1 }).to_parts() {
+    for part in (Step::Changes { after: 1, changes, compact_revision: -1 }).to_parts(PART_BYTES_MAX)
+    {
         assert_eq!(target.revision(), 1);
         target.apply_one(Command::Migrate(Box::new(part))).outcome.unwrap();
         restart(&mut target);

@@ -263,7 +263,10 @@ pub fn quota_cost_bytes(command: &Command) -> u64 {
         Command::Put(put) => put_cost(put),
         Command::Txn(txn) => txn_cost(txn),
         Command::LeaseGrant { .. } => LEASE_GRANT_BYTES,
-        Command::Migrate(part) if part.data.len() > MIGRATE_FREE_BYTES => part.data.len() as u64,
+        Command::Migrate(part) if part.data.len() > MIGRATE_FREE_BYTES => {
+            // The size in use does not include staged parts, so the first one pays for all.
+            part.data.len() as u64 * u64::from(part.count.saturating_sub(part.index))
+        }
         Command::InTerm { command, .. } => quota_cost_bytes(command),
         _ => 0,
     }

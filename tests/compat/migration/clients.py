@@ -132,6 +132,10 @@ with workspace(), contextlib.ExitStack() as cleanup:
     Client(tripod.ports[0], tls).refuses("user name is empty", "kv/range", key=encode("x"), serializable=True)
     for path in "kv/put", "kv/range":
         tripod.client().refuses("still migrating", path, key=encode("x"))
+    for path in "watch", "maintenance/snapshot":
+        client = tripod.client()
+        client.login()
+        assert b"still migrating" in client.open(path, {"create_request": {"key": encode("x")}}).readline()
     work.progress(30)
     old = etcd.client()
     old.login()

@@ -18,10 +18,12 @@ print(f"TRIPOD_TEST_SEED={SEED}")
 delays = random.Random(SEED)
 # A MigrateRequest with one part, whose data starts with the codec's format and the variant `Step::Open`.
 OPEN = re.compile(rb"\x18\x01\x22.\x01\x04", re.DOTALL)
+# An AlarmRequest with the action DEACTIVATE and the alarm CORRUPT.
+DISARM = re.compile(rb"\x08\x02\x10.{1,10}\x18\x02", re.DOTALL)
 
 
 def migrate(etcd, tripod, *arguments):
-    user = ["--user=root:root"] if etcd.user else []
+    user = ["--user=root:root"] if getattr(etcd, "user", None) else []
     return Process("migrate", TRIPOD, "migrate", f"--from={etcd.endpoints}", f"--endpoints={tripod.endpoints}", *user, *arguments)
 
 
@@ -110,6 +112,7 @@ def refusals(binary):
     migrate(etcd, etcd).finish(1, "names Tripod")
     migrate(tripod, tripod).finish(1, "the same cluster")
     migrate(etcd, tripod, "cancel").finish(1, "no migration")
+    migrate(etcd, tripod, f"--from={used.endpoints}").finish(1, "several clusters")
     migrate(etcd, tripod, "--temp-dir=missing").finish(1, "--temp-dir")
     assert "alarms" not in tripod.client().call("maintenance/alarm")
     migrate(etcd, tripod).expect("following at revision 2").kill()
@@ -125,7 +128,7 @@ def refusals(binary):
     etcd.client().put("b")
     tripod.client().refuses("still migrating", "kv/put", key=encode("b"))
 
-    small = Cluster("small", [TRIPOD, "serve"], 1, flags=["--quota-backend-bytes=500000"])
+    small = Cluster("small", [TRIPOD, "serve"], 1, flags=["--quota-backend-bytes=500000", "--max-request-bytes=65536"])
     fill(etcd.client(), "large/", 100, 8000)
     migrate(etcd, small).finish(1, "--quota-backend-bytes")
     small.members[0].kill()
@@ -133,9 +136,23 @@ def refusals(binary):
     small.start(0)
     subprocess.run([TRIPOD, "ctl", f"--endpoints={small.endpoints}", "alarm", "disarm"], check=True)
     migrate(etcd, small, "cutover", "--pause-timeout=1us").finish(1, "etcd accepts writes again")
-    lease = etcd.client().call("lease/grant", TTL=3)["ID"]
+    lease = etcd.client().call("lease/grant", TTL=10)["ID"]
     etcd.client().put("leased", lease=lease)
-    migrate(etcd, small, "cutover").finish(0, "Cut over")
+    # A cancel that is delayed must not resume etcd during a later cutover.
+    to_etcd, to_small = Balancer(etcd), Balancer(small)
+    to_etcd.trap, to_small.trap = DISARM, OPEN
+    killed = migrate(etcd, to_small, "cutover")
+    assert to_small.is_trapped.wait(120), killed.log()
+    killed.kill()
+    cancel = migrate(to_etcd, small, "cancel")
+    assert to_etcd.is_trapped.wait(120), cancel.log()
+    # Nobody reads its output.
+    reader, writer = os.pipe()
+    os.close(reader)
+    subprocess.run([TRIPOD, "migrate", "cutover", f"--from={etcd.endpoints}", f"--endpoints={small.endpoints}"], stderr=writer, check=True)
+    to_etcd.is_released.set()
+    cancel.finish(1, "another cutover")
+    etcd.client().refuses("corrupt", "kv/put", key=encode("x"))
     until("the lease expires", lambda: "kvs" not in small.client().call("kv/range", key=encode("leased")))
 
     # The way back, after writes to Tripod.
@@ -148,6 +165,16 @@ def refusals(binary):
     etcd.start(0)
     assert etcd.client().call("kv/range", **ALL)["kvs"] == small.client().call("kv/range", **ALL)["kvs"]
     etcd.client().put("back")
+
+    # Authentication changes while the command follows.
+    last = Cluster("last", [TRIPOD, "serve"], 1)
+    follower = migrate(etcd, last).expect("following")
+    etcd.enable_auth()
+    follower.finish(1, "run this again with --user")
+    migrate(etcd, last, "cutover", "--pause-timeout=1us").finish(1, "etcd accepts writes again")
+    etcd.client().call("auth/user/changepw", name="root", password="new")
+    migrate(etcd, last, "cutover", "--from-user=root:new").finish(0, "Cut over")
+    Client(last.ports[0]).call("auth/authenticate", name="root", password="new")
 
 
 scenario, default = {"kills": (kills, OLDER_ETCD), "refusals": (refusals, ETCD / "etcd")}[sys.argv[2]]

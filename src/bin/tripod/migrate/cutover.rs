@@ -1,19 +1,19 @@
 //! Switches from the source to the target.
 //!
-//! Invariant: at most one of them accepts writes. The target opens only while an alarm stops the
-//! source, and that alarm is cleared only after a fence has ruled out that the target opens.
+//! Invariant: at most one of them accepts writes. Each attempt has a fence at the target, and an alarm
+//! of its own that stops the source. An alarm is cleared only once its attempt cannot open the target.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use tokio::time::{sleep, timeout};
-use tripod_storage::{LeaseId, Revision, migration::Step};
+use tripod_storage::{Revision, migration::Step};
 
 use super::{Migration, follower::Follower, source::Source, target::State, transient};
-use crate::{output::print_line, signals::StopSignals};
+use crate::{
+    output::{print_line, print_progress},
+    signals::StopSignals,
+};
 
 /// Writes are stopped only once a round of catching up takes no longer than this.
 const ROUND_TIME_MAX: Duration = Duration::from_millis(500);
@@ -30,10 +30,11 @@ const WAY_BACK: &str = "see docs/runbooks/migration.md#go-back";
 struct Cutover<'a> {
     /// `None` after an error.
     follower: Option<Follower<'a>>,
-    leases: BTreeMap<LeaseId, i64>,
-    /// The target's state after the fence. Its cluster ID identifies the alarm.
+    /// The target's state after the fence.
     fenced: State,
     has_sent_open: bool,
+    /// The requests to stop the source that have not been answered, and so may still arrive.
+    unanswered: u32,
 }
 
 impl Migration {
@@ -48,7 +49,7 @@ impl Migration {
         }
         let mut cutover = self.retry(async || self.prepare().await).await?;
         let mut signals = StopSignals::new()?;
-        eprintln!("stopping etcd's writes");
+        print_progress("stopping etcd's writes");
         let started = Instant::now();
         let result = tokio::select! {
             result = timeout(pause_timeout, self.retry(async || self.switch(&mut cutover).await)) => {
@@ -59,18 +60,21 @@ impl Migration {
         let revision = match result {
             Ok(revision) => revision,
             Err(error) => {
-                eprintln!("the cutover has failed: {error:#}");
+                print_progress(&format!("the cutover has failed: {error:#}"));
                 match self.undo(Some(cutover.fenced).filter(|_| !cutover.has_sent_open)).await? {
                     // Only the response was lost.
                     Some(revision) => revision,
+                    None if cutover.unanswered > 0 => bail!(
+                        "etcd accepts writes again, but its writes may still be stopped by a request \
+                         that it has not answered; run 'tripod migrate cancel' in that case"
+                    ),
                     None => bail!("nothing has changed, and etcd accepts writes again"),
                 }
             }
         };
         print_line(&format!(
-            "Cut over at revision {revision}, with {} leases, after a pause of {:.2} s. Redirect the \
+            "Cut over at revision {revision}, after a pause of {:.2} s. Redirect the \
              clients now, before their leases expire, and then stop etcd.",
-            cutover.leases.len(),
             started.elapsed().as_secs_f64(),
         ));
         Ok(())
@@ -79,15 +83,14 @@ impl Migration {
     /// Does all that is possible while the source accepts writes.
     async fn prepare(&self) -> Result<Cutover<'_>> {
         let mut follower = Follower::connect(self).await?;
-        let id = follower.state.cluster_id();
-        if let Some(alarm) = follower.source.alarms().await?.iter().find(|it| it.member_id != id) {
+        let (alarms, state) = (follower.source.alarms().await?, self.target.state().await?);
+        if let Some(alarm) = alarms.iter().find(|alarm| !state.has_raised(alarm)) {
             bail!(
                 "etcd has the alarm {}; resolve it, and run this again",
                 alarm.alarm().as_str_name()
             );
         }
         follower.sync_users().await?;
-        let leases = follower.source.leases(&BTreeMap::new()).await?;
         loop {
             let started = Instant::now();
             let revision = follower.catch_up().await?;
@@ -97,7 +100,7 @@ impl Migration {
             self.report(format!("catching up: revision {revision}"));
         }
         let fenced = self.target.apply(&Step::Fence).await?;
-        Ok(Cutover { follower: Some(follower), leases, fenced, has_sent_open: false })
+        Ok(Cutover { follower: Some(follower), fenced, has_sent_open: false, unanswered: 0 })
     }
 
     /// Stops the source, copies the rest, compares, and opens the target. Returns the revision.
@@ -110,20 +113,28 @@ impl Migration {
             return Ok(revision);
         }
         let fence = cutover.fenced.fence;
-        follower.source.set_stopped(cutover.fenced.cluster_id(), true).await?;
+        cutover.unanswered += 1;
+        follower.source.set_stopped(cutover.fenced.alarm_id(), true).await?;
+        cutover.unanswered -= 1;
         let revision = follower.catch_up().await?;
         follower.sync_users().await?;
-        cutover.leases = follower.source.leases(&cutover.leases).await?;
+        let auth = (follower.state.auth_revision, follower.state.auth_enabled);
         follower.sync_compaction().await?;
-        eprintln!("comparing the hashes at revision {revision}");
-        let (source, mut target) =
-            tokio::try_join!(follower.source.hash(), self.target.hash(revision))?;
+        print_progress(&format!("comparing the hashes at revision {revision}"));
+        let (leases, source, mut target) = tokio::try_join!(
+            follower.source.leases(),
+            follower.source.hash(),
+            self.target.hash(revision)
+        )?;
         if source.compact_revision > target.compact_revision {
             follower.compact(source.compact_revision).await?;
             target = self.target.hash(revision).await?;
         }
         let head = follower.source.header().await?;
-        ensure!(head.revision == revision, "etcd still accepts writes; do not disarm its alarm");
+        ensure!(
+            head.revision == revision && follower.source.is_stopped().await?,
+            "etcd still accepts writes; do not disarm its alarm, and resolve any other"
+        );
         ensure!(
             (source.hash, source.compact_revision) == (target.hash, target.compact_revision),
             "the data differs: etcd has hash {} at compact revision {}, and the new cluster {} at {}; \
@@ -133,8 +144,7 @@ impl Migration {
             target.hash,
             target.compact_revision,
         );
-        let leases = cutover.leases.iter().map(|(id, ttl_s)| (*id, *ttl_s)).collect();
-        let open = Step::Open { fence, revision, term: head.raft_term, leases };
+        let open = Step::Open { fence, revision, auth, term: head.raft_term, leases };
         cutover.has_sent_open = true;
         let state = self.target.apply(&open).await?;
         state.opened_at().ok_or_else(|| transient("the new cluster has not opened"))
@@ -144,7 +154,7 @@ impl Migration {
     /// `closed` is its state after a fence since which this command has not tried to open it.
     async fn undo(&self, closed: Option<State>) -> Result<Option<Revision>> {
         let fence = self.retry(async || self.target.apply(&Step::Fence).await);
-        // With `closed`, the fence only guards against a second cutover at the same time.
+        // With `closed`, no earlier attempt can open it either, so the fence is optional.
         let limit = if closed.is_some() { FENCE_TIMEOUT } else { UNDO_TIMEOUT };
         let state = timeout(limit, fence).await.map_err(anyhow::Error::from).flatten();
         let state = state.or_else(|error| closed.ok_or(error)).context(
@@ -152,11 +162,10 @@ impl Migration {
              when it responds, or stop all its members for good and run 'etcdctl alarm disarm'",
         )?;
         if state.opened_at().is_none() {
-            let id = state.cluster_id();
-            let resume = self
-                .retry(async || Source::connect(&self.source).await?.set_stopped(id, false).await);
+            let resume =
+                self.retry(async || Source::connect(&self.source).await?.resume(&state).await);
             timeout(UNDO_TIMEOUT, resume).await.map_err(anyhow::Error::from).flatten().context(
-                "etcd's writes may still be stopped; run 'tripod migrate cancel' when it responds",
+                "etcd's writes may still be stopped; once the cause is gone, run 'tripod migrate cancel'",
             )?;
         }
         Ok(state.opened_at())
@@ -187,21 +196,21 @@ impl Migration {
         );
         ensure!(
             is_stopped,
-            "etcd's alarm was disarmed after the cutover, so it accepts writes; stop etcd"
+            "etcd's alarms have changed after the cutover, so it may accept writes; stop etcd"
         );
         Ok(())
     }
 
     /// Watches over the source after the cutover at `revision`, until it no longer responds.
     pub(super) async fn guard_source(&self, revision: Revision) -> Result<()> {
-        eprintln!(
+        print_progress(&format!(
             "cut over at revision {revision}; checking that no write reaches etcd, until it is stopped"
-        );
+        ));
         let mut failures = 0;
         while failures < GUARD_FAILURES_MAX {
             match self.check_source(revision).await {
                 Ok(()) => failures = 0,
-                Err(error) if super::may_pass(&error) => {
+                Err(error) if self.may_pass(&error) => {
                     self.source.fail_over(error.to_string());
                     failures += 1;
                 }

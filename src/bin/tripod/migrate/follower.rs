@@ -22,6 +22,7 @@ use super::{
     target::State,
     transient,
 };
+use crate::output::print_progress;
 
 /// With a lag of more revisions, a snapshot is quicker than a watch, and cheaper for etcd.
 const LAG_MAX: Revision = 100_000;
@@ -86,9 +87,12 @@ impl<'a> Follower<'a> {
     /// Copies the users and roles from a snapshot.
     async fn load_users(&mut self, reader: &Reader<File>) -> Result<()> {
         let tables = read_auth(reader).context(UNREADABLE)?;
-        let is_enabled = tables.enabled;
+        let (is_enabled, revision) = (tables.enabled, tables.revision);
         self.apply(&Step::Users(tables)).await?;
-        if self.state.auth_enabled == is_enabled {
+        // Without any change, etcd's revision is 0 or 1, and the target's 1 or 2.
+        if self.state.auth_enabled == is_enabled
+            && self.state.auth_revision.max(2) == revision.max(2)
+        {
             Ok(())
         } else {
             Err(transient("the users were not copied"))
@@ -110,7 +114,9 @@ impl<'a> Follower<'a> {
         self.load_users(&reader).await?;
         let mut stale = Vec::new();
         if after > 1 && read_compact_revision(&reader).context(UNREADABLE)? > after {
-            eprintln!("etcd has compacted revision {after}; starting over from the snapshot");
+            print_progress(&format!(
+                "etcd has compacted revision {after}; starting over from the snapshot"
+            ));
             let retained;
             (retained, reader) = spawn_blocking(|| (RetainedKeys::read(&reader), reader)).await?;
             stale = self.migration.target.stale_keys(&retained.context(UNREADABLE)?).await?;
@@ -229,8 +235,7 @@ impl<'a> Follower<'a> {
         }
         let (latest, revision) = (self.source.header().await?.revision, self.state.revision());
         let alarms = self.source.alarms().await?;
-        self.migration
-            .report(match alarms.iter().any(|it| it.member_id == self.state.cluster_id()) {
+        self.migration.report(match alarms.iter().any(|it| self.state.has_raised(it)) {
             true => {
                 "paused: a cutover has stopped etcd's writes; if it was killed, run it again, or \
                      run 'tripod migrate cancel'"

@@ -1,9 +1,9 @@
 //! The calls to etcd. Those of one [`Source`] go to one member, so a linearizable read makes the
 //! later local ones current.
 
-use std::{collections::BTreeMap, fs::File, io::Write as _, path::Path, sync::Arc, time::Duration};
+use std::{fs::File, io::Write as _, path::Path, sync::Arc, time::Duration};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use sha2::{Digest as _, Sha256};
@@ -195,23 +195,18 @@ impl Source {
             && self.call(AuthRoleListRequest {}).await?.roles.is_empty())
     }
 
-    /// Returns the granted TTL of each lease, in seconds. Does not ask again for `known` ones.
-    pub(super) async fn leases(
-        &self,
-        known: &BTreeMap<LeaseId, i64>,
-    ) -> Result<BTreeMap<LeaseId, i64>> {
+    /// Returns the ID of each lease, and its granted TTL in seconds.
+    pub(super) async fn leases(&self) -> Result<Vec<(LeaseId, i64)>> {
         let ids = self.call(LeaseLeasesRequest {}).await?.leases.into_iter().map(|lease| lease.id);
-        let ttl = async |id| match known.get(&id) {
-            Some(ttl_s) => Ok((id, *ttl_s)),
-            None => self
-                .call(LeaseTimeToLiveRequest { id, keys: false })
+        let ttl = async |id| {
+            self.call(LeaseTimeToLiveRequest { id, keys: false })
                 .await
-                .map(|it| (id, it.granted_ttl)),
+                .map(|it| (id, it.granted_ttl))
         };
-        let mut leases: BTreeMap<_, _> =
+        let mut leases: Vec<_> =
             stream::iter(ids.map(ttl)).buffer_unordered(LOOKUPS_MAX).try_collect().await?;
-        // Those were revoked after the listing.
-        leases.retain(|_, ttl_s| *ttl_s > 0);
+        // The leader no longer knows those.
+        leases.retain(|(_, ttl_s)| *ttl_s > 0);
         Ok(leases)
     }
 
@@ -225,9 +220,24 @@ impl Source {
         Ok(self.call(AlarmRequest::default()).await?.alarms)
     }
 
-    /// Returns whether an alarm stops all writes.
+    /// Returns whether an alarm stops all writes. Before etcd 3.6, raising `NOSPACE` cancels that effect.
     pub(super) async fn is_stopped(&self) -> Result<bool> {
-        Ok(self.alarms().await?.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt))
+        let alarms = self.alarms().await?;
+        Ok(!alarms.is_empty() && alarms.iter().all(|alarm| alarm.alarm() == AlarmType::Corrupt))
+    }
+
+    /// Clears the alarms of the cutovers up to the fence of `state`. A later one may still open the target.
+    pub(super) async fn resume(&self, state: &State) -> Result<()> {
+        for alarm in self.alarms().await?.iter().filter(|alarm| state.has_raised(alarm)) {
+            self.set_stopped(alarm.member_id, false).await?;
+        }
+        let is_stopped =
+            self.alarms().await?.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt);
+        ensure!(
+            !is_stopped,
+            "it has a CORRUPT alarm of another cutover, or of its own; see 'etcdctl alarm list'"
+        );
+        Ok(())
     }
 
     /// Raises or clears the alarm with this `id`. Unlike `NOSPACE`, `CORRUPT` also stops deletes,

@@ -1,16 +1,19 @@
 //! The calls to the new cluster.
 
-use std::ops::Deref;
+use std::{cell::Cell, ops::Deref};
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use tripod::etcd::proto::{
-    etcdserverpb::{HashKvRequest, HashKvResponse, MigrateRequest, MigrateResponse, RangeRequest},
+    etcdserverpb::{
+        AlarmMember, AlarmType, HashKvRequest, HashKvResponse, MigrateRequest, MigrateResponse,
+        RangeRequest,
+    },
     unary::{self, Unary},
 };
 use tripod_storage::{
     Rejected, Revision,
-    migration::{Part, RetainedKeys, Step},
+    migration::{PART_BYTES_MAX, Part, RetainedKeys, Step},
 };
 
 use crate::remote::{
@@ -42,6 +45,17 @@ impl State {
         self.header.unwrap_or_default().cluster_id
     }
 
+    /// Returns the member ID of the alarm with which the cutover of this fence stops the source.
+    pub(super) fn alarm_id(&self) -> u64 {
+        self.cluster_id().wrapping_add(self.fence)
+    }
+
+    /// Returns whether a cutover of this fence or an earlier one has raised `alarm`.
+    pub(super) fn has_raised(&self, alarm: &AlarmMember) -> bool {
+        alarm.alarm() == AlarmType::Corrupt
+            && alarm.member_id.wrapping_sub(self.cluster_id()) <= self.fence
+    }
+
     /// Returns the revision of the cutover if it has happened.
     pub(super) fn opened_at(&self) -> Option<Revision> {
         Some(self.opened_at).filter(|revision| *revision > 0)
@@ -49,32 +63,49 @@ impl State {
 }
 
 /// A client of the new cluster. All its calls are safe to repeat.
-pub(super) struct Target(Client);
+pub(super) struct Target {
+    /// With `--user`, and with `--from-user`, which applies once the users have been copied again.
+    clients: [Client; 2],
+    current: Cell<usize>,
+    /// As of the last [`Target::state`].
+    part_bytes: Cell<usize>,
+}
 
 impl Target {
-    pub(super) fn new(client: Client) -> Self {
-        Self(client)
+    pub(super) fn new(clients: [Client; 2]) -> Self {
+        Self { clients, current: Cell::new(0), part_bytes: Cell::new(PART_BYTES_MAX) }
+    }
+
+    fn client(&self) -> &Client {
+        &self.clients[self.current.get()]
     }
 
     async fn call<R: Unary>(&self, request: &R) -> Result<R::Response, Error> {
-        match self.0.call(Retry::Allowed, request).await {
-            // Copying the users enables authentication, or revokes the token.
-            Err(error) if error.kind == ErrorKind::Token => {
-                self.0.fail_over(error.message);
-                self.0.call(Retry::Allowed, request).await
-            }
-            result => result,
+        let mut result = self.client().call(Retry::Allowed, request).await;
+        // Copying the users enables authentication, or revokes the token.
+        if let Err(error) = &result
+            && error.kind == ErrorKind::Token
+        {
+            self.client().fail_over(error.message.clone());
+            result = self.client().call(Retry::Allowed, request).await;
         }
+        if result.as_ref().is_err_and(|error| error.message == Rejected::AuthFailed.to_string()) {
+            self.current.set(1 - self.current.get());
+            result = self.client().call(Retry::Allowed, request).await;
+        }
+        result
     }
 
     pub(super) async fn state(&self) -> Result<State> {
-        Ok(State(self.call(&MigrateRequest::default()).await?))
+        let response = self.call(&MigrateRequest::default()).await?;
+        self.part_bytes.set(usize::try_from(response.part_bytes_max).unwrap_or(usize::MAX));
+        Ok(State(response))
     }
 
     /// Sends `step`. The result shows whether it took effect.
     pub(super) async fn apply(&self, step: &Step) -> Result<State> {
         let mut response = MigrateResponse::default();
-        for Part { checksum, index, count, data } in step.to_parts() {
+        for Part { checksum, index, count, data } in step.to_parts(self.part_bytes.get()) {
             let result = self.call(&MigrateRequest { checksum, index, count, data }).await;
             let is_full =
                 result.as_ref().is_err_and(|it| it.message == Rejected::NoSpace.to_string());
@@ -113,7 +144,7 @@ impl Target {
     pub(super) async fn hash(&self, revision: Revision) -> Result<HashKvResponse> {
         // This also finds a member that works, and makes it catch up.
         self.state().await?;
-        let hash = unary::send(self.0.dial().await?, &HashKvRequest { revision }).await;
+        let hash = unary::send(self.client().dial().await?, &HashKvRequest { revision }).await;
         hash.map_err(Error::from).context("failed to hash the new cluster")
     }
 }

@@ -27,6 +27,7 @@ use super::{
     error::{Error, ErrorKind},
     flags::GlobalFlags,
 };
+use crate::output::print_progress;
 
 /// Delay before an endpoint or a request is retried.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
@@ -267,7 +268,7 @@ impl Client {
         if result.is_err() {
             let reason = self.state.borrow_mut().last_error.take();
             if let Some(reason) = reason.filter(|_| has_endpoint_failed) {
-                eprintln!("warning: {reason}");
+                print_progress(&format!("warning: {reason}"));
             }
         }
         result
@@ -282,7 +283,7 @@ impl Client {
             Ok(connection) => connection,
             Err(_) => {
                 if let Some(reason) = self.state.borrow_mut().last_error.take() {
-                    eprintln!("warning: {reason}");
+                    print_progress(&format!("warning: {reason}"));
                 }
                 Err(Error::timeout())
             }
