@@ -98,6 +98,9 @@ impl Chain<'_> {
         else {
             return false;
         };
+        // Only a trusted CA may be X.509 v1: any v1 leaf could otherwise issue certificates.
+        let presented = self.intermediates.iter().filter(|ca| files::is_ca(ca)).filter_map(parse);
+        let mut unused: Vec<_> = presented.filter(|ca| ca.is_ca()).collect();
         for depth in (0..).take(self.intermediates.len() + 1) {
             let may_issue = |ca: &X509Certificate<'_>| {
                 let path_max = ca
@@ -113,20 +116,22 @@ impl Chain<'_> {
                 let key = &ca.public_key().subject_public_key.data;
                 let (message, signature) =
                     (certificate.tbs_certificate.as_ref(), &certificate.signature_value.data);
-                // These have only strong hashes and keys, and each rejects a key of another type.
-                self.algorithms
+                // These have only strong hashes and keys, and each rejects a key of another type. An ID
+                // starts with the tag and length of its OID.
+                let oid = certificate.signature_algorithm.algorithm.as_bytes();
+                let mut named = self
+                    .algorithms
                     .all
                     .iter()
-                    .any(|it| it.verify_signature(key, message, signature).is_ok())
+                    .filter(|it| it.signature_alg_id()[2..].starts_with(oid));
+                named.any(|it| it.verify_signature(key, message, signature).is_ok())
             };
             let roots = self.trusted.iter().filter(|ca| files::is_ca(ca)).filter_map(parse);
             if roots.filter(may_issue).take(CANDIDATES_MAX).any(|ca| has_signed(&ca)) {
                 return true;
             }
-            // Only a trusted CA may be X.509 v1: any v1 leaf could otherwise issue certificates.
-            let cas = self.intermediates.iter().filter(|ca| files::is_ca(ca)).filter_map(parse);
-            match cas.filter(|ca| ca.is_ca() && may_issue(ca)).find(has_signed) {
-                Some(issuer) => certificate = issuer,
+            match unused.iter().position(|ca| may_issue(ca) && has_signed(ca)) {
+                Some(index) => certificate = unused.swap_remove(index),
                 None => break,
             }
         }
