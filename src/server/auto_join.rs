@@ -6,7 +6,7 @@
 //! - otherwise it joins under an ID that has never been used, so it cannot contradict a vote or an
 //!   acknowledgment that it has forgotten.
 
-use std::{convert::Infallible, fs, io, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, convert::Infallible, fs, io, sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, future::join_all, stream};
 use tokio::{
@@ -76,11 +76,12 @@ async fn attempt(
 ) -> Result<Option<Joined>, String> {
     let version = config.format_version_max;
     let others = config.initial_cluster.members().filter(|(name, _)| *name != config.name);
-    let answers = join_all(others.map(|(name, urls)| async move {
-        let urls: Vec<String> = urls.iter_strs().map(str::to_owned).collect();
+    let ask = async |(name, urls): (String, Vec<String>)| {
         (name, ClusterInfo::fetch_as(transport, &urls, version).await, urls)
-    }))
-    .await;
+    };
+    let others =
+        others.map(|(name, urls)| (name.to_owned(), urls.iter_strs().map(str::to_owned).collect()));
+    let mut answers = join_all(others.map(ask)).await;
     if config.initial_cluster_state == ClusterState::New
         && answers.iter().all(|(_, info, _)| info.as_ref().is_ok_and(|it| is_new(it, cluster_id)))
     {
@@ -89,6 +90,16 @@ async fn attempt(
     }
     let peer_urls: Vec<String> =
         config.initial_advertise_peer_urls.iter_strs().map(str::to_owned).collect();
+    // The leader may have joined after this member was configured.
+    let known = answers
+        .iter()
+        .filter_map(|(_, info, _)| info.as_ref().ok())
+        .flat_map(|it| it.members.values());
+    let unlisted: BTreeMap<_, _> = known
+        .filter(|it| !it.name.is_empty() && config.initial_cluster.peer_urls(&it.name).is_none())
+        .map(|it| (it.name.clone(), it.peer_urls.clone()))
+        .collect();
+    answers.extend(join_all(unlisted.into_iter().map(ask)).await);
     let mut reasons = Vec::new();
     for (name, info, urls) in answers {
         let reason = match info {

@@ -95,6 +95,21 @@ async fn wiped_leader_returns_under_a_new_id() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wiped_member_finds_a_leader_that_it_does_not_list() -> Result<()> {
+    let mut cluster = Cluster::start(options(3)?).await?;
+    cluster.members[0].client().put("kept", "1").await?;
+    let leader = cluster.leader().await?;
+    let (wiped, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let old_id = settled_id(&cluster.members[wiped], 3).await?;
+    cluster.members[wiped].kill()?;
+    cluster.members[wiped].wipe()?;
+    cluster.set_initial_cluster(wiped, &[wiped, other]);
+    cluster.start_stopped().await?;
+    assert_ne!(settled_id(&cluster.members[wiped], 3).await?, old_id);
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wiped_majority_waits_for_the_last_copy() -> Result<()> {
     let mut cluster = Cluster::start(options(3)?).await?;
     cluster.members[2].client().put("kept", "1").await?;
