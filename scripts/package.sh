@@ -142,5 +142,7 @@ for variant in "${variants[@]}"; do
 done
 
 mkdir -p "$out"
-(cd "$work/out" && sha256sum -- *) | tee "$out/SHA256SUMS"
 mv "$work/out"/* "$out/"
+cd "$out"
+shopt -s nullglob
+sha256sum tripod-*.tar tripod-*.tar.gz tripod_*.deb NOTICES.txt | tee SHA256SUMS
