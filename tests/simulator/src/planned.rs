@@ -253,6 +253,22 @@ async fn converge(text: &str, is_healthy: bool, random: &mut Random) -> bool {
         tokio::join!(attempts, disturb(&mut faults, random));
         faults.end().await;
         os::sleep(5 * SECOND).await;
+        // After a cold start, the primary site waits for its only remote member, which is lost.
+        let remote = scenario().remote_site();
+        let is_listed =
+            |id: &MachineId| text.contains(&format!("{},", scenario().hosts[*id].address));
+        if member::select(|it| it.holds > 0) & remote != 0
+            && each(remote).filter(is_listed).count() == 1
+            && member::select(|it| it.serving.is_some()) == 0
+        {
+            operator::run(
+                Command::StartWithoutRemote,
+                scenario().operator(),
+                COMMAND_TIME_MAX,
+                usize::MAX,
+            )
+            .await;
+        }
         // A plan that is made without a leader lacks the changes of the membership.
         if !run().await && !run().await {
             violation("apply", "it fails, although all faults have ended");

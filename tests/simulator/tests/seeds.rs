@@ -110,6 +110,7 @@ regressions! {
     new_voter_with_an_early_log_admits_its_leader = 1_000_630_031,
     outdated_majority_is_reported_before_raft_runs = 1_000_610_101,
     site_writes_continue_while_one_of_two_remote_members_is_replaced = 1_005_490_016,
+    apply_replaces_the_only_remote_member_after_a_cold_start = 1_005_490_121,
     log_is_purged_in_one_place = 1_772_028,
 }
 
