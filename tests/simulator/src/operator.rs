@@ -39,6 +39,8 @@ pub(crate) enum Command {
     Promote,
     Failback,
     StartWithoutRemote,
+    /// The same, with a manifest that is being applied.
+    StartWith(Text),
     Switchover(&'static str),
     /// With the text of the manifest.
     Apply(Text),
@@ -80,7 +82,9 @@ pub(crate) async fn status() -> Assessment {
 /// Counts the steps that it has completed in `steps`. It is killed after `steps_max`.
 async fn execute(command: Command, steps: watch::Sender<usize>, steps_max: usize) -> Result<()> {
     let manifest = match command {
-        Command::Apply(Text(text)) => &tripod::deployment::Manifest::parse(text)?,
+        Command::Apply(Text(text)) | Command::StartWith(Text(text)) => {
+            &tripod::deployment::Manifest::parse(text)?
+        }
         _ => &scenario().manifest,
     };
     let coordinator = Coordinator::new(manifest, members()).on_progress(move |step| {
@@ -106,7 +110,7 @@ async fn execute(command: Command, steps: watch::Sender<usize>, steps_max: usize
     if let Command::Apply(_) = command {
         return planned::apply(&coordinator).await;
     }
-    if command == Command::StartWithoutRemote {
+    if matches!(command, Command::StartWithoutRemote | Command::StartWith(_)) {
         coordinator.start_without_remote().await?;
         return Ok(());
     }

@@ -254,15 +254,15 @@ async fn converge(text: &str, is_healthy: bool, random: &mut Random) -> bool {
         faults.end().await;
         os::sleep(5 * SECOND).await;
         // After a cold start, the primary site waits for its only remote member, which is lost.
+        // Otherwise the command is refused.
         let remote = scenario().remote_site();
         let is_listed =
             |id: &MachineId| text.contains(&format!("{},", scenario().hosts[*id].address));
         if member::select(|it| it.holds > 0) & remote != 0
             && each(remote).filter(is_listed).count() == 1
-            && member::select(|it| it.serving.is_some()) == 0
         {
             operator::run(
-                Command::StartWithoutRemote,
+                Command::StartWith(Text(text.to_owned().leak())),
                 scenario().operator(),
                 COMMAND_TIME_MAX,
                 usize::MAX,
