@@ -36,6 +36,9 @@ pub struct Config {
     pub expected_urls: Vec<String>,
     /// Whether the leader grants a [`JoinRequest`](crate::JoinRequest).
     pub accepts_joins: bool,
+    /// Until a joining member has a membership, it admits only the certificates of these URLs' hosts,
+    /// or any if there are none.
+    pub join_urls: Vec<String>,
     /// Time between leader heartbeats, in milliseconds. Set it near the longest round trip
     /// between members.
     pub heartbeat_interval_ms: u64,
@@ -117,6 +120,7 @@ impl Config {
             peer_urls: Vec::new(),
             expected_urls: Vec::new(),
             accepts_joins: false,
+            join_urls: Vec::new(),
             heartbeat_interval_ms: 100,
             election_timeout_ms: 1_000,
             pre_vote: true,

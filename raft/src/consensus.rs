@@ -295,7 +295,9 @@ async fn consensus(inputs: ThreadInputs, ready: &std::sync::mpsc::Sender<Result<
         Bootstrap::New { members } => {
             members.values().flat_map(|peer| peer.peer_urls.iter().cloned()).collect()
         }
-        Bootstrap::Join | Bootstrap::Existing | Bootstrap::ForceNewCluster => Vec::new(),
+        Bootstrap::Join | Bootstrap::Existing | Bootstrap::ForceNewCluster => {
+            config.join_urls.clone()
+        }
     };
     let (routes, server, members) = spawn_tasks(
         &config,

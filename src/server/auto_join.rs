@@ -82,7 +82,9 @@ async fn attempt(
     let others =
         others.map(|(name, urls)| (name.to_owned(), urls.iter_strs().map(str::to_owned).collect()));
     let mut answers = join_all(others.map(ask)).await;
+    let was_removed = config.data_dir.join(REMOVED_DIR).exists();
     if config.initial_cluster_state == ClusterState::New
+        && !was_removed
         && answers.iter().all(|(_, info, _)| info.as_ref().is_ok_and(|it| is_new(it, cluster_id)))
     {
         tracing::info!("no member has data; bootstrapping a cluster");
@@ -101,6 +103,9 @@ async fn attempt(
         .collect();
     answers.extend(join_all(unlisted.into_iter().map(ask)).await);
     let mut reasons = Vec::new();
+    if was_removed {
+        reasons.push("it was removed, so --initial-cluster must list a current member".to_owned());
+    }
     for (name, info, urls) in answers {
         let reason = match info {
             Err(error) => error.to_string(),

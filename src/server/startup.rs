@@ -243,6 +243,8 @@ pub(super) fn raft_config(config: &Config, identity: &Identity, dir: PathBuf) ->
     raft.learners_max = learners.max(config.max_learners as usize);
     raft.strict_reconfiguration = config.strict_reconfig_check;
     raft.accepts_joins = config.auto_join;
+    let listed = config.initial_cluster.members().filter(|_| config.auto_join);
+    raft.join_urls = listed.flat_map(|(_, urls)| urls.iter_strs().map(str::to_owned)).collect();
     raft.wal_dir = config.separate_wal_dir().map(PathBuf::from);
     // Do not advertise the default URL, which peers cannot use to reach this member.
     let advertised = config.initial_advertise_peer_urls.iter_strs().map(str::to_owned);

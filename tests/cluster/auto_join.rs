@@ -57,7 +57,14 @@ async fn grows_shrinks_and_takes_removed_members_back() -> Result<()> {
         [settled_id(&cluster.members[1], 3).await?, settled_id(&cluster.members[2], 3).await?];
 
     let retain = |member, url: &str| ctl(member, &[], &["member", "retain", "--peer-urls", url]);
-    assert!(!retain(&cluster.members[0], "http://127.0.0.1:1")?.status.success());
+    assert!(
+        !retain(
+            &cluster.members[0],
+            &format!("{},http://127.0.0.1:1", cluster.members[0].peer_url())
+        )?
+        .status
+        .success()
+    );
     settled_id(&cluster.members[0], 3).await?;
     // One member witnesses its removal, and the other learns of it at its next start.
     cluster.members[2].stop()?;
@@ -78,6 +85,58 @@ async fn grows_shrinks_and_takes_removed_members_back() -> Result<()> {
         assert_ne!(settled_id(member, 3).await?, old_id);
         assert!(member.data_dir.join("member.removed/identity.json").is_file());
     }
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removed_founder_does_not_bootstrap_and_a_duplicate_replaces_nobody() -> Result<()> {
+    let mut cluster = Cluster::start(options(1)?).await?;
+    cluster.members[0].client().put("kept", "1").await?;
+    cluster.prepare_member()?;
+    cluster.start_stopped().await?;
+    let id = settled_id(&cluster.members[1], 2).await?;
+    let (name, url) = (cluster.members[1].name.clone(), cluster.members[1].peer_url());
+    let list =
+        format!("{}={},{name}={url}", cluster.members[0].name, cluster.members[0].peer_url());
+    let duplicate = cluster.prepare_member()?;
+    let duplicate = &mut cluster.members[duplicate];
+    duplicate.add_flag(format!("--name={name}"));
+    duplicate.add_flag(format!("--initial-advertise-peer-urls={url}"));
+    duplicate.add_flag(format!("--initial-cluster={list}"));
+    duplicate.start()?;
+    wait_for_log(duplicate, "still responds").await?;
+    duplicate.kill()?;
+    assert_eq!(settled_id(&cluster.members[1], 2).await?, id);
+
+    let output = ctl(&cluster.members[1], &[], &["member", "retain", "--peer-urls", &url])?;
+    assert!(output.status.success(), "{output:?}");
+    let founder = &mut cluster.members[0];
+    wait_for_log(founder, "not a member anymore").await?;
+    founder.stop()?;
+    founder.start()?;
+    wait_for_log(founder, "must list a current member").await?;
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removed_member_returns_after_its_peers_were_replaced() -> Result<()> {
+    let mut cluster = Cluster::start(options(4)?).await?;
+    cluster.members[0].client().put("kept", "1").await?;
+    let old_id = settled_id(&cluster.members[3], 4).await?;
+    cluster.members[3].stop()?;
+    let kept: Vec<_> = cluster.members[..3].iter().map(Member::peer_url).collect();
+    let output =
+        ctl(&cluster.members[0], &[], &["member", "retain", "--peer-urls", &kept.join(",")])?;
+    assert!(output.status.success(), "{output:?}");
+    for member in &mut cluster.members[..3] {
+        settled_id(member, 3).await?;
+        member.stop()?;
+        member.wipe()?;
+        member.start()?;
+        settled_id(member, 3).await?;
+    }
+    cluster.members[3].start()?;
+    assert_ne!(settled_id(&cluster.members[3], 4).await?, old_id);
     cluster.close()
 }
 

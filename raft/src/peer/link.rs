@@ -172,7 +172,7 @@ impl Dialer {
             }
             match (welcome.status, welcome.id) {
                 (Status::Accepted, id) if id == target => Ok(stream),
-                (Status::Removed, id) if id == target => {
+                (Status::Removed, _) => {
                     // Removal is permanent, and a peer reports it only after applying it.
                     self.fatal.report_failure(&Failure::Removed);
                     Err(io::Error::new(io::ErrorKind::ConnectionRefused, Failure::Removed))

@@ -277,7 +277,9 @@ impl PeerServer {
         let mut bytes = [0; HELLO_BYTES];
         stream.read_exact(&mut bytes).await?;
         let hello = Hello::decode(&bytes)?;
-        let is_for_us = hello.cluster_id == self.cluster_id && hello.to == self.node_id;
+        // Where members join by themselves, all that a removed one knows may have new IDs.
+        let is_for_us =
+            hello.cluster_id == self.cluster_id && (hello.to == self.node_id || self.accepts_joins);
         // A removed member has no URLs to check against, but must still learn of its removal.
         let was_removed =
             is_for_us && hello.lane != Lane::Info && self.shared.is_removed(hello.from);
@@ -299,10 +301,10 @@ impl PeerServer {
             Status::Accepted
         } else if hello.cluster_id != self.cluster_id || self.abandoned.contains(&hello.from) {
             Status::WrongCluster
-        } else if hello.to != self.node_id {
-            Status::WrongMember
         } else if was_removed {
             Status::Removed
+        } else if hello.to != self.node_id {
+            Status::WrongMember
         } else {
             Status::Accepted
         };

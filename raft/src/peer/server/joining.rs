@@ -1,8 +1,8 @@
 //! Serves the lane of members that have no ID yet.
 
-use std::io;
+use std::{io, time::Duration};
 
-use openraft::async_runtime::WatchReceiver as _;
+use openraft::{Instant as _, async_runtime::WatchReceiver as _};
 use tokio::sync::oneshot;
 
 use super::{HELLO_TIMEOUT, PeerServer, Reader, Writer, decode, reply_frame, send, unexpected};
@@ -53,10 +53,21 @@ impl PeerServer {
         }
         let old = seen.members.iter().find(|(_, it)| same_urls(&it.peer_urls, &peer_urls));
         let change = match old {
+            Some((old, _)) if self.responds(*old) => {
+                return Err("a member at these peer URLs still responds".to_owned());
+            }
             Some((old, _)) => Change::Replace(*old, id),
             None => Change::AddVoter(id, Peer { peer_urls, ..Peer::default() }),
         };
         self.members.change_locally(change).await.map_err(|error| error.to_string())
+    }
+
+    /// Replacing a member that runs could leave a joint configuration without a quorum.
+    fn responds(&self, id: NodeId) -> bool {
+        let acked_at =
+            self.raft.metrics().borrow_watched().heartbeat.as_ref().and_then(|it| *it.get(&id)?);
+        let timeout = Duration::from_millis(self.raft.config().election_timeout_min);
+        acked_at.is_some_and(|at| at.elapsed() < timeout)
     }
 
     fn info(&self) -> ClusterInfo {

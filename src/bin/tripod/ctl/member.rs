@@ -113,13 +113,16 @@ async fn retain(session: &Session, urls: &str) -> Result<(), Exit> {
     let mut failures = 0;
     loop {
         let members = list(&session.client, true).await?.members;
-        if !members.iter().any(is_kept) {
-            let message = format!("no member is at {urls}; take the URLs from 'member list'");
-            return Err(Exit::new(FAILED, message));
-        }
         let Some(id) = members.iter().find(|it| !is_kept(it)).map(|it| it.id) else {
             return Ok(());
         };
+        // A mistyped URL would remove the member that it was meant to keep.
+        if let Some(url) =
+            kept.iter().find(|url| !members.iter().any(|it| it.peer_ur_ls.contains(url)))
+        {
+            let message = format!("no member is at {url}; take the URLs from 'member list'");
+            return Err(Exit::new(FAILED, message));
+        }
         match session.client.call(Retry::Never, &MemberRemoveRequest { id }).await {
             Ok(response) => session.print(&Output::MemberRemove(id, &response))?,
             Err(error) if failures == RETAIN_FAILURES_MAX => return Err(error.into()),
