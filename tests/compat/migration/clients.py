@@ -10,7 +10,7 @@ import ssl
 import subprocess
 import sys
 import threading
-import time
+import timeit
 import urllib.request
 from pathlib import Path
 
@@ -147,7 +147,9 @@ with workspace(), contextlib.ExitStack() as cleanup:
 
     old.port, old.user = tripod.ports[0], None
     old.token = old.token.split(".")[0] + ".99999999"
-    old.refuses("invalid auth token", "kv/range", key=encode("x"))
+    # Waiting for a login with that index would take three seconds each time.
+    rejection = lambda: old.refuses("invalid auth token", "kv/range", key=encode("x"))
+    assert min(timeit.repeat(rejection, number=1, repeat=3)) < 3
     Client(tripod.ports[0], tls, "patroni").refuses("permission denied", "kv/put", key=encode("x"))
     work.verify(tripod)
     kubernetes.verify()
