@@ -99,7 +99,7 @@ impl Migration {
             }
             self.report(format!("catching up: revision {revision}"));
         }
-        let fenced = self.target.apply(&Step::Fence).await?;
+        let fenced = self.target.fence().await?;
         Ok(Cutover { follower: Some(follower), fenced, has_sent_open: false, unanswered: 0 })
     }
 
@@ -153,7 +153,7 @@ impl Migration {
     /// Resumes the source's writes, unless the target has opened. Returns its revision in that case.
     /// `closed` is its state after a fence since which this command has not tried to open it.
     async fn undo(&self, closed: Option<State>) -> Result<Option<Revision>> {
-        let fence = self.retry(async || self.target.apply(&Step::Fence).await);
+        let fence = self.retry(async || self.target.fence().await);
         // With `closed`, no earlier attempt can open it either, so the fence is optional.
         let limit = if closed.is_some() { FENCE_TIMEOUT } else { UNDO_TIMEOUT };
         let state = timeout(limit, fence).await.map_err(anyhow::Error::from).flatten();

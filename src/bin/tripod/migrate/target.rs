@@ -117,6 +117,17 @@ impl Target {
         Ok(State(response))
     }
 
+    /// Raises the fence, to a number that no other command gets.
+    pub(super) async fn fence(&self) -> Result<State> {
+        let before = self.state().await?.fence;
+        let state = self.apply(&Step::Fence).await?;
+        // The response may include a later fence.
+        let is_own = state.fence == before + 1 || state.opened_at().is_some();
+        is_own
+            .then_some(state)
+            .ok_or_else(|| super::transient("another command is cutting over too"))
+    }
+
     /// Returns the keys that are not `retained`.
     pub(super) async fn stale_keys(&self, retained: &RetainedKeys) -> Result<Vec<Bytes>> {
         let (mut stale, all) = (Vec::new(), Bytes::from_static(b"\0"));
