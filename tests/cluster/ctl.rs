@@ -54,7 +54,7 @@ async fn supports_etcdctl_3_6_flags() -> Result<()> {
         ensure!(code == Some(0) && keys == want, "{flag}: {code:?} {output:?}");
     }
     let status = client.status().await?;
-    ensure!(status.storage_version == status.version, "{status:?}");
+    ensure!(status.storage_version == "3.6.0" && status.version == "3.7.0", "{status:?}");
     let mut snapshot = client.maintenance().snapshot(SnapshotRequest {}).await?.into_inner();
     let version = snapshot.message().await?.map(|first| first.version);
     ensure!(version == Some(status.storage_version), "snapshot has version {version:?}");

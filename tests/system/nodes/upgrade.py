@@ -22,7 +22,7 @@ from tools import assert_contains, assert_equal
 
 REPOSITORY = pathlib.Path(__file__).resolve().parents[3]
 PREVIOUS = REPOSITORY / "target/tools/previous/tripod"
-OLD_VERSION, NEW_VERSION = 2, 5
+OLD_VERSION, NEW_VERSION = 2, 6
 MACHINES = {"a": "192.168.77.1", "b": "192.168.77.2", "c": "192.168.77.3"}
 MANIFEST = f"""cluster: city
 kubernetes: true
