@@ -5,6 +5,7 @@ import os
 import random
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -94,6 +95,15 @@ def kills(binary):
     Client(tripod.ports[0], user="late").put("late/key")
 
     follower.expect("checking that no write reaches etcd")
+    # An etcd that does not respond may only be cut off, so the checks go on.
+    for member in etcd.members:
+        member.signal(signal.SIGSTOP)
+    follower.expect("cannot check etcd")
+    time.sleep(20)  # longer than five checks
+    assert follower.child.poll() is None, follower.log()
+    for member in etcd.members:
+        member.signal(signal.SIGCONT)
+    etcd.leader()
     migrate(etcd, tripod, "cancel").finish(1, "cannot be canceled")
     migrate(etcd, tripod, "cutover").finish(0, "No write has reached etcd since")
     etcd.client().refuses("corrupt", "kv/put", key=encode("x"))

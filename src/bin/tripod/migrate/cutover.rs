@@ -20,9 +20,10 @@ const ROUND_TIME_MAX: Duration = Duration::from_millis(500);
 /// How long each cluster may take to respond when a cutover is undone.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(15);
 const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval between checks of the source after the cutover, and how many may fail in a row.
+/// Interval between checks of the source after the cutover, and how many it must refuse in a row
+/// to count as stopped.
 const GUARD_INTERVAL: Duration = Duration::from_secs(1);
-const GUARD_FAILURES_MAX: u32 = 5;
+const GUARD_REFUSALS_MIN: u32 = 5;
 
 const WAY_BACK: &str = "see docs/runbooks/migration.md#go-back";
 
@@ -201,24 +202,29 @@ impl Migration {
         Ok(())
     }
 
-    /// Watches over the source after the cutover at `revision`, until it no longer responds.
+    /// Watches over the source after the cutover at `revision`, until it is stopped. One that is
+    /// merely unreachable may still serve other clients.
     pub(super) async fn guard_source(&self, revision: Revision) -> Result<()> {
         print_progress(&format!(
             "cut over at revision {revision}; checking that no write reaches etcd, until it is stopped"
         ));
-        let mut failures = 0;
-        while failures < GUARD_FAILURES_MAX {
+        let mut refusals = 0;
+        while refusals < GUARD_REFUSALS_MIN {
             match self.check_source(revision).await {
-                Ok(()) => failures = 0,
+                Ok(()) => refusals = 0,
                 Err(error) if self.may_pass(&error) => {
                     self.source.fail_over(error.to_string());
-                    failures += 1;
+                    refusals = if self.source.is_refused_by_all().await { refusals + 1 } else { 0 };
+                    self.report(format!(
+                        "warning: cannot check etcd: {error:#}; trying again until all its members \
+                         refuse connections; if they are off, press Ctrl-C"
+                    ));
                 }
                 Err(error) => return Err(error),
             }
             sleep(GUARD_INTERVAL).await;
         }
-        print_line("etcd no longer responds. No write was seen to reach it after the cutover.");
+        print_line("etcd has stopped. No write was seen to reach it after the cutover.");
         Ok(())
     }
 }

@@ -8,7 +8,12 @@
 use std::{cell::RefCell, time::Duration};
 
 use bytes::Bytes;
-use futures::{StreamExt as _, future::LocalBoxFuture, stream::FuturesUnordered};
+use futures::{
+    StreamExt as _,
+    future::{LocalBoxFuture, join_all},
+    stream::FuturesUnordered,
+};
+use rustix::io::Errno;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{
     Request, Response, Status,
@@ -288,6 +293,16 @@ impl Client {
                 Err(Error::timeout())
             }
         }
+    }
+
+    /// Returns whether nothing listens at any endpoint. A timeout does not show that.
+    pub(crate) async fn is_refused_by_all(&self) -> bool {
+        let refused = Error::connection(&std::io::Error::from(Errno::CONNREFUSED));
+        let is_refused = async |server: &Server| {
+            let result = timeout(self.dial_timeout, server.connect()).await;
+            matches!(result, Ok(Err(error)) if Error::connection(&error) == refused)
+        };
+        join_all(self.servers.iter().map(is_refused)).await.into_iter().all(|it| it)
     }
 
     /// Drops the current connection and advances to the next endpoint.
