@@ -180,7 +180,8 @@ impl Migration {
         })?;
         ensure!(
             head.cluster_id != state.cluster_id(),
-            "--from and --endpoints name the same cluster"
+            "--from and --endpoints name the same cluster, or two with the same ID; check both, or \
+             create the new cluster with another --initial-cluster-token"
         );
         ensure!(
             [0, head.cluster_id].contains(&state.source_id),
