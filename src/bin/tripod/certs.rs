@@ -256,7 +256,7 @@ fn revoke(args: &RevokeArgs, now: i64) -> anyhow::Result<String> {
     let serials: Vec<String> = serials.into_iter().collect();
     let crl = issuer.revoke(&serials, now, now + args.lifetime.seconds)?;
     replace_file(&out, crl.as_bytes(), 0o644)?;
-    let serials = serials.join(" ");
+    let serials = if serials.is_empty() { "no certificates".into() } else { serials.join(" ") };
     Ok(format!(
         "{0}: revokes {serials}\nPass it to each member with --client-crl-file {0}",
         out.display()
