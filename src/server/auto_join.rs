@@ -158,7 +158,13 @@ async fn report_empty(
     let info = &ClusterInfo { cluster_id, ..ClusterInfo::default() };
     stream::select_all(incoming)
         .for_each_concurrent(CONNECTIONS_MAX, |(accepted, security)| async move {
-            let Ok((stream, _)) = accepted else { return sleep(RETRY_BACKOFF).await };
+            let stream = match accepted {
+                Ok((stream, _)) => stream,
+                Err(error) => {
+                    tracing::warn!(%error, "failed to accept peer connection");
+                    return sleep(LOG_INTERVAL).await;
+                }
+            };
             // The peer reports a failure, and asks again.
             if let Ok((stream, _)) = security.accept(stream).await {
                 let _ = info.serve(stream, config.format_version_max).await;
