@@ -288,3 +288,17 @@ async fn lagging_member_admits_an_expected_leader_without_asking() {
     assert!(tripod_raft::ClusterInfo::fetch(&*stranger, &urls).await.is_err());
     cluster.shutdown().await;
 }
+
+#[tokio::test]
+async fn joining_member_admits_only_the_listed_hosts() {
+    let list = |config: &mut tripod_raft::Config| config.join_urls = TestNetwork::peer(1).peer_urls;
+    let mut cluster = Cluster::with_config(1, 4, list).await;
+    cluster.network.use_certificates();
+    cluster.start_as(2, Bootstrap::Join);
+    let urls = TestNetwork::peer(2).peer_urls;
+    for (from, is_admitted) in [(1, true), (5, false)] {
+        let info = tripod_raft::ClusterInfo::fetch(&*cluster.network.transport(from), &urls).await;
+        assert_eq!(info.is_ok(), is_admitted, "member {from}: {info:?}");
+    }
+    cluster.shutdown().await;
+}
