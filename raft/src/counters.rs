@@ -11,9 +11,20 @@ use tokio::time::Instant;
 
 use crate::{
     metrics::{Histogram, Latencies, LogMetrics, Peers, RecentFlags, RecentTimes},
-    types::TypeConfig,
+    types::{NodeId, TypeConfig},
 };
 
+/// A link test that a possible successor has failed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FailedLinkTest {
+    pub(crate) leader: NodeId,
+    pub(crate) at: Instant,
+    /// How long the leader must be silent before that member campaigns.
+    pub(crate) silence_min: Duration,
+}
+
+/// For how long a failed link test counts. The leader goes on to test the other voters, and tries a transfer.
+const FAILED_TEST_AGE_MAX: Duration = Duration::from_secs(15);
 /// How often the proposer checks deadlines and retries rejected batches.
 pub(crate) const TICK: Duration = Duration::from_millis(20);
 /// How long a member that has stepped aside says so. Its links may look good unless it leads.
@@ -49,6 +60,8 @@ pub(crate) struct Counters {
     pub(crate) is_silent: AtomicBool,
     /// When it last gave up leadership because of its links.
     pub(crate) stepped_aside_at: Mutex<Option<Instant>>,
+    /// Its last link test for a leader, if that has failed.
+    pub(crate) failed_link_test: Mutex<Option<FailedLinkTest>>,
     /// The term in which it is asked to fall silent, or 0.
     pub(crate) abandoned_term: AtomicU64,
     /// The longest commit since the leader last sampled it.
@@ -60,6 +73,15 @@ pub(crate) struct Counters {
 }
 
 impl Counters {
+    /// Returns whether this member lets the others campaign first, because it has just failed a link test.
+    /// A neighbor of a leader that steps aside would otherwise win, with the longest log and the same links.
+    pub(crate) fn yields_election(&self) -> bool {
+        self.failed_link_test.lock().is_some_and(|it| {
+            it.at.elapsed() < FAILED_TEST_AGE_MAX
+                && self.peers.get(it.leader).leader_silence() < it.silence_min
+        })
+    }
+
     /// Returns for how long the consensus thread has been blocked since the start. The proposer calls
     /// it on every tick, and the excess of any longer gap counts.
     pub(crate) fn blocked_time(&self) -> Duration {
@@ -116,6 +138,7 @@ impl Default for Counters {
             distance: Mutex::default(),
             is_silent: false.into(),
             stepped_aside_at: Mutex::default(),
+            failed_link_test: Mutex::default(),
             abandoned_term: ZERO,
             longest_commit: Mutex::default(),
             held_up: RecentFlags::default(),

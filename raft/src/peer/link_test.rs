@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use tripod_storage::codec;
 
 use crate::{
+    counters::FailedLinkTest,
     lifecycle::Raft,
     peer::{
         network::{CallHandler, Network},
@@ -64,12 +65,26 @@ pub(super) fn handlers(raft: Raft, network: Network) -> HashMap<u8, CallHandler>
     let counters = network.dialer().counters.clone();
     let blocked: CallHandler =
         Arc::new(move |_| Box::pin(ready(codec::encode(&counters.blocked_time()).into())));
+    // The lease and the shortest wait after it add up to the election timeout.
+    let silence_min = 3 * Duration::from_millis(
+        raft.config().election_timeout_min + raft.config().election_timeout_max,
+    );
     let test: CallHandler = Arc::new(move |request| {
-        let Ok((leader, also)) = codec::decode(&request) else {
+        let Ok((leader, also)) = codec::decode::<(Leader, Vec<_>)>(&request) else {
             return Box::pin(ready(Bytes::new()));
         };
+        let (counters, is_quorum_only) = (network.dialer().counters.clone(), also.is_empty());
         let test = run(raft.clone(), network.clone(), Some(leader), also);
-        Box::pin(async { codec::encode(&test.await).into() })
+        Box::pin(async move {
+            let result = test.await;
+            let has_failed = is_quorum_only && result.is_some_and(|it| it.time >= TIME_MAX / 2);
+            *counters.failed_link_test.lock() = has_failed.then(|| FailedLinkTest {
+                leader: leader.id,
+                at: Instant::now(),
+                silence_min,
+            });
+            codec::encode(&result).into()
+        })
     });
     [(CALL_BLOCKED_TIME, blocked), (CALL_TEST, test)].into()
 }

@@ -233,7 +233,11 @@ impl RaftNetworkV2<TypeConfig> for Client {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let peer = self.network.dialer.counters.peers.get(self.target);
+        let counters = &self.network.dialer.counters;
+        if counters.yields_election() {
+            return Err(NetworkError::from_string("this member has failed a link test").into());
+        }
+        let peer = counters.peers.get(self.target);
         peer.pre_votes.sent(&request, Instant::now() + option.hard_ttl());
         let response = self.call(kind::PRE_VOTE, &request, option.hard_ttl()).await;
         peer.pre_votes.ended();

@@ -112,6 +112,7 @@ regressions! {
     site_writes_continue_while_one_of_two_remote_members_is_replaced = 1_005_490_016,
     apply_replaces_the_only_remote_member_after_a_cold_start = 1_005_490_121,
     log_is_purged_in_one_place = 1_772_028,
+    neighbor_with_the_same_narrow_link_does_not_succeed_the_leader = 1_775_431,
 }
 
 #[test]
