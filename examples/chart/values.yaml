@@ -40,6 +40,7 @@ tls:
   # Users that get a client certificate in the Secret NAME-client-USER, as root always does.
   clients: []
   # Your own Secrets with ca.crt, tls.crt and tls.key, instead of generated ones. Set both or neither.
+  # Their common names must be tripod:member and root.
   memberSecret: ""
   rootSecret: ""
 

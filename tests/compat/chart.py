@@ -101,6 +101,7 @@ validate({**pod, "spec": {**pod["spec"], "securityContext": {}}}, error="violate
 
 kinds = check_manifests(EVERYTHING)
 assert not [it for it in leaves(EVERYTHING) if it is not True and str(it) not in json.dumps(kinds)] and "Secret" not in kinds
+assert "--peer-cert-allowed-cn=tripod:member" in leaves(kinds["StatefulSet"]), "a client's certificate must not pass as a member's"
 ports = [it["name"] for it in pod_of(kinds["StatefulSet"])["spec"]["containers"][0]["ports"]]
 assert kinds["PodMonitor"]["spec"]["podMetricsEndpoints"][0]["port"] in ports and kinds["StatefulSet"]["spec"]["replicas"] == 7
 

@@ -75,10 +75,8 @@ spec:
             - --{{ . }}trusted-ca-file=/etc/tripod/member/ca.crt
             - --{{ . }}client-cert-auth
             {{- end }}
-            {{- if not .Values.tls.memberSecret }}
             # The same CA signs the certificates of clients.
             - --peer-cert-allowed-cn=tripod:member
-            {{- end }}
             - --enable-auth
             # The v2 API has no users.
             - --enable-v2=false
