@@ -11,12 +11,14 @@ import argparse
 import base64
 import collections
 import contextlib
+import io
 import json
 import os
 import pathlib
 import signal
 import subprocess
 import sys
+import tarfile
 import tempfile
 import time
 
@@ -34,6 +36,21 @@ S3, S3_KEY, S3_SECRET = f"https://{LAN_IP}:8443", "TRIPODTESTACCESSKEY", "tripod
 DEADLINE = 180
 
 
+def retag(source, target, tag):
+    """Copies an OCI archive under another tag. Returns the repository and the tag of the source."""
+    with tarfile.open(source) as old, tarfile.open(target, "w") as new:
+        index = old.extractfile("index.json").read()
+        name = json.loads(index)["manifests"][0]["annotations"]["io.containerd.image.name"]
+        repository, old_tag = name.rsplit(":", 1)
+        index = index.replace(name.encode(), f"{repository}:{tag}".encode())
+        for member in old:
+            content = old.extractfile(member)
+            if member.name == "index.json":
+                member.size, content = len(index), io.BytesIO(index)
+            new.addfile(member, content)
+    return repository, old_tag
+
+
 class ChartLab(Lab):
     """A lab with one node in each of three zones, which have the image under two tags."""
 
@@ -42,11 +59,17 @@ class ChartLab(Lab):
         super().__init__(directory / "lab", args.tripod, args.kubectl, os.devnull, ["m1"], {**NODES, "c": "192.168.77.3"})
         self.helm_path, self.weed = pathlib.Path(args.helm).resolve(), pathlib.Path(args.weed).resolve()
         self.archives, self.writer, self.cluster_id = [directory / "default.tar", directory / "next.tar"], None, None
-        # Each node unpacks the image, and the symbols are a third of it.
-        subprocess.run(["strip", "-o", directory / "tripod", self.tripod], check=True)
-        for archive, tag in zip(self.archives, ([], ["localhost/tripod:next"])):
-            subprocess.run([REPOSITORY / "scripts/image.sh", directory / "tripod", archive, *tag], check=True)
-        self.values = {"image": {"repository": "localhost/tripod", "pullPolicy": "Never"}, "tls": {"clients": ["app"]},
+        image = {"repository": "localhost/tripod", "pullPolicy": "Never"}
+        if args.image:
+            self.archives[0] = pathlib.Path(args.image).resolve()
+        else:
+            # Each node unpacks the image, and the symbols are a third of it.
+            subprocess.run(["strip", "-o", directory / "tripod", self.tripod], check=True)
+            subprocess.run([REPOSITORY / "scripts/image.sh", directory / "tripod", self.archives[0]], check=True)
+        self.repository, tag = retag(*self.archives, "next")
+        if args.image:
+            image.update(repository=self.repository, tag=tag)
+        self.values = {"image": image, "tls": {"clients": ["app"]},
                        "resources": {"requests": {"cpu": "10m", "memory": "64Mi"}}, "backup": {"claim": "backups", "interval": "5s"},
                        "extraArgs": ["--bcrypt-cost=4", "--backup-reserve-bytes=0"]}
 
@@ -211,7 +234,7 @@ def upgrade(lab):
     eventually(lambda: lab.s3("PUT", ""), "the bucket")
     lab.release("upgrade", image={**lab.values["image"], "tag": "next"}, tls={"memberSecret": "own-member", "rootSecret": "own-client-root"},
                 backup={"interval": "5s", "s3": {"target": "s3://backups/db", "endpoint": S3, "secret": "s3"}})
-    eventually(lambda: {pod["spec"]["containers"][0]["image"] for pod in lab.pods().values()} == {"localhost/tripod:next"}, "the new image")
+    eventually(lambda: {pod["spec"]["containers"][0]["image"] for pod in lab.pods().values()} == {f"{lab.repository}:next"}, "the new image")
     assert_equal(settle(lab, 3), ids)
     eventually(lambda: lan.run(lab.tripod, "backup", "verify", "--target=s3://backups/db", f"--s3-endpoint={S3}",
                                f"--s3-credentials-file={s3}/credentials", f"--s3-ca-file={s3}/ca.pem"), "a backup in S3")
@@ -255,6 +278,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for name in ("--tripod", "--kubectl", "--helm", "--weed"):
         parser.add_argument(name, required=True)
+    parser.add_argument("--image", help="an OCI archive of scripts/package.sh; by default, one is made of --tripod")
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # run the cleanup below to avoid leaking machines
     with tempfile.TemporaryDirectory(prefix="tripod-chart-", ignore_cleanup_errors=True) as directory:
