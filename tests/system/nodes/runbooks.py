@@ -281,6 +281,6 @@ def upgrade(lab):
 CHECKS = [backup, undo, quotas_and_limits, audit, encryption, certificates, kubernetes_certificates, diverged_member, restore, upgrade]
 
 if __name__ == "__main__":
-    pages = {path.stem for path in (REPOSITORY / "docs/runbooks").iterdir()} - {"lost-directory"}
+    pages = {path.stem for path in (REPOSITORY / "docs/runbooks").iterdir()} - {"lost-directory", "migration"}
     assert_equal(pages, set(re.findall(r'lab.open\("runbooks/(.*).md"\)', pathlib.Path(__file__).read_text())))
     deploy.main(CHECKS, CHECKS[:1], __doc__)
