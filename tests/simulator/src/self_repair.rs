@@ -7,7 +7,7 @@ use tripod_test_support::random::Random;
 use crate::{
     clients,
     director::{Faults, OUTAGES, UNTIL_END},
-    faults::Kind,
+    faults::{self, Kind},
     health::{self, Write},
     member, operator,
     os::{self, Disk, LinkFault, LinkFaultKind, MachineId, Machines, SECOND, Time},
@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The figures that a batch of these seeds must have.
-pub(crate) const EFFECTS: [&str; 8] = [
+pub(crate) const EFFECTS: [&str; 9] = [
     "empty members repaired",
     "outdated members repaired",
     "damaged members repaired",
@@ -26,7 +26,9 @@ pub(crate) const EFFECTS: [&str; 8] = [
     "directories set aside",
     "second clusters prevented",
     "corrupt stores found after the start",
+    "snapshots resumed",
 ];
+const STORE: &str = "/data/member/store";
 /// The age from which the peers must notice a copy of a directory.
 const COPY_AGE: Time = 10 * SECOND;
 /// How long a member is watched that must not take part.
@@ -53,28 +55,82 @@ pub(crate) async fn run(random: &mut Random) {
     if voters().len() >= 3 && random.chance(30) {
         flip_old_bit(random).await;
     }
+    let tuning = &scenario().tuning;
+    if voters().len() >= 3 && tuning.snapshot_count + tuning.snapshot_catch_up_entries <= 150 {
+        operator::repair(random).await;
+        interrupt_snapshot(random).await;
+    }
+}
+
+/// Writes values that do not compress, each under a key of its own.
+async fn fill(through: MachineId, prefix: &str, count: usize, bytes: usize, random: &mut Random) {
+    let client = clients::connect(through, Duration::from_secs(5));
+    for number in 0..count {
+        let value = (0..bytes / 8).flat_map(|_| random.bits().to_le_bytes()).collect();
+        let _ = clients::put_at_quorum(&client, format!("{prefix}/{number}"), value).await;
+    }
+}
+
+/// A member needs a snapshot of several chunks over a narrow link, and the transfer keeps being
+/// interrupted. Phase 5 compares what it has received.
+async fn interrupt_snapshot(random: &mut Random) {
+    const INTERRUPTIONS: [Kind; 6] = [
+        Kind::Kill,
+        Kind::PowerCut,
+        Kind::PowerCutInIo,
+        Kind::Resets,
+        Kind::MoveLeader,
+        Kind::Compact,
+    ];
+    let (id, mut outage, mut faults) =
+        (pick(member::wanted(), random), Faults::default(), Faults::default());
+    let through = pick(member::wanted() & !(1 << id), random);
+    outage.start(Kind::PowerCut, 1 << id, UNTIL_END, random.fork());
+    fill(through, "large", 35, 100_000, random).await;
+    // The leader purges its log.
+    fill(through, "small", 160, 8, random).await;
+    os::sleep(random.bits() % COPY_AGE).await;
+    faults.start(Kind::Narrow, 1 << id, UNTIL_END, random.fork());
+    outage.end().await;
+    for _ in 0..2 + random.below(4) {
+        os::sleep(SECOND + random.bits() % (7 * SECOND)).await;
+        let target = if random.chance(70) { id } else { faults::any_member(random) };
+        faults.start(*random.pick(&INTERRUPTIONS), 1 << target, SECOND, random.fork());
+    }
+    faults.end().await;
 }
 
 /// Flips a bit in a store that is too large for a start to verify, while other faults come and go.
 async fn flip_old_bit(random: &mut Random) {
     let (id, mut faults) = (pick(member::wanted(), random), Faults::default());
-    let client = clients::connect(voters()[0], Duration::from_secs(5));
-    for number in 0..30 {
-        let _ = clients::put_at_quorum(&client, format!("bulk/{number}"), vec![1; 100_000]).await;
-    }
+    fill(voters()[0], "bulk", 30, 100_000, random).await;
     os::sleep(COPY_AGE).await;
     world::with(|it| (it.has_damage, it.repairs_itself) = (true, true));
     member::kill(id);
     let flipped = os::with(|kernel| {
         kernel.machines[id].disk.write_back();
-        kernel.machines[id].disk.flip_bit("/data/member/store", 0, random)
+        kernel.machines[id].disk.flip_bit(STORE, 0, random)
     });
     note(format_args!("{} has a flipped bit in {flipped:?}", scenario().hosts[id].name));
+    let damage = || {
+        let (name, at) = flipped.as_ref()?;
+        os::with(|kernel| kernel.machines[id].disk.peek(&format!("{STORE}/{name}"), *at))
+    };
+    // Nothing verifies padding, which was zero, or what remains of a truncated write after a seal.
+    let is_sealed = flipped.as_ref().is_some_and(|(name, _)| {
+        let next = u64::from_str_radix(&name[..16], 16).expect("a segment has a number") + 1;
+        os::with(|kernel| kernel.machines[id].disk.exists(&format!("{STORE}/{next:016x}.wal")))
+    });
+    let before = damage().filter(|bytes| is_sealed && bytes[0].count_ones() != 1);
     planned::disturb(&mut faults, random).await;
     os::sleep(random.bits() % (5 * SECOND)).await;
     faults.end().await;
-    os::sleep(WAIT).await;
     operator::repair(random).await;
+    // Also if nothing reads that part of the store.
+    os::sleep(2 * WAIT).await;
+    if before.is_some() && damage() == before {
+        violation("repair", format_args!("{} keeps its flipped bit", scenario().hosts[id].name));
+    }
 }
 
 fn pick(machines: Machines, random: &mut Random) -> MachineId {
@@ -111,7 +167,7 @@ async fn lose_directory(random: &mut Random) {
         1 => disk = copy.clone(),
         _ if random.chance(25) => {
             disk.wipe("/data/member/wal");
-            disk.wipe("/data/member/store");
+            disk.wipe(STORE);
         }
         _ => disk.garble(dir, random),
     }

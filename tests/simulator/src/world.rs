@@ -184,7 +184,7 @@ impl tracing::Subscriber for Log {
         for (message, figure) in [
             (" leader elected", "leader changes seen"),
             (" applied snapshot", "snapshots installed"),
-            (" resuming an interrupted snapshot", "snapshots resumed"),
+            (" resuming an interrupted snapshot", crate::self_repair::EFFECTS[8]),
             (" fetched snapshot from a nearby", "snapshots fetched nearby"),
             (" finished verifying the store", "scrubs finished"),
             (" the scrub has found corruption", "repairs after a scrub"),

@@ -185,6 +185,13 @@ impl Disk {
         self.find(ROOT, path).is_ok()
     }
 
+    /// Returns the bytes of a file from the offset `at`.
+    pub(crate) fn peek(&self, path: &str, at: u64) -> Option<[u8; 32]> {
+        let mut bytes = [0; 32];
+        self.inodes[self.find(ROOT, path).ok()?].read(&mut bytes, at);
+        Some(bytes)
+    }
+
     /// Durably overwrites the start of every file below `dir`.
     pub(crate) fn garble(&mut self, dir: &str, random: &mut Random) {
         let mut pending: Vec<_> = self.find(ROOT, dir).into_iter().collect();
