@@ -65,6 +65,8 @@ pub(crate) struct Member {
     pub(crate) is_leader: bool,
     /// When its process last ended with an error, or 0.
     pub(crate) failed_at: Time,
+    /// When that process had started.
+    pub(crate) failed_start_at: Time,
     /// The epoch for which it has acknowledged a fence during the current promotion, or 0.
     pub(crate) promised_epoch: u64,
 }
@@ -159,7 +161,7 @@ async fn serve(id: MachineId, stopped: oneshot::Receiver<()>) {
             _ => Durability::Site,
         };
     }
-    let mut observer = Observer { id, task: None };
+    let (mut observer, started_at) = (Observer { id, task: None }, os::now());
     let stop = async { drop(stopped.await) };
     let result = lifecycle::run(config, dependencies, &mut observer, stop).await;
     with(id, |member| member.is_leader = false);
@@ -172,7 +174,7 @@ async fn serve(id: MachineId, stopped: oneshot::Receiver<()>) {
         note(format_args!("{} exits: {message}", scenario().hosts[id].name));
     }
     with(id, |member| {
-        member.failed_at = os::now();
+        (member.failed_at, member.failed_start_at) = (os::now(), started_at);
         member.has_diverged |= message.contains("has diverged");
         // A removed member exits with success, so systemd leaves it stopped.
         member.is_enabled &= !error.is_removed();

@@ -429,10 +429,13 @@ const REPLACEMENT_ADVICE: [&str; 5] = [
 async fn replace_failed_members(
     problem: &str,
     advice: &str,
-    since: Time,
+    (started, acted): (Time, Time),
     random: &mut Random,
 ) -> Result<()> {
-    let keeps_failing = |it: &member::Member| !it.is_enabled || it.failed_at > since + SECOND;
+    // A process from before the repair may take seconds to end after an earlier fault.
+    let keeps_failing = |it: &member::Member| {
+        !it.is_enabled || it.failed_at > acted + SECOND && it.failed_start_at >= started
+    };
     for id in each(member::select(|it| it.is_wanted && it.error.is_some() && keeps_failing(it))) {
         let (name, error) = (&scenario().hosts[id].name, member::with(id, |it| it.error.clone()));
         let may_fail =
@@ -518,7 +521,7 @@ pub(crate) async fn repair(random: &mut Random) {
             safety::check(None);
             world::pass();
         }
-        let _ = replace_failed_members(&last, &advice, acted, random).await;
+        let _ = replace_failed_members(&last, &advice, (started, acted), random).await;
         if let Some(command) = command {
             // A remote site that has never served looks like a promoted one that has lost its disks.
             let is_undecidable = command == Command::StartWithoutRemote

@@ -113,6 +113,7 @@ regressions! {
     apply_replaces_the_only_remote_member_after_a_cold_start = 1_005_490_121,
     log_is_purged_in_one_place = 1_772_028,
     neighbor_with_the_same_narrow_link_does_not_succeed_the_leader = 1_775_431,
+    member_that_stops_slowly_after_a_disk_error_is_restarted = 218,
 }
 
 #[test]
