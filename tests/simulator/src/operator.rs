@@ -463,7 +463,7 @@ async fn replace_failed_members(
             move_data_aside(id);
             member::with(id, |member| (member.is_enabled, member.error) = (true, None));
         } else {
-            let listed = list(&faults::any_client(random).1).await?;
+            let listed = list(&working_client(random)).await?;
             REPLACED.lock().extend(listed.iter().filter(|(at, _)| *at == id).map(|(_, it)| it.id));
             member::with(id, |member| member.joins = None);
         }
@@ -552,6 +552,13 @@ async fn disarm_corrupt_alarms() -> Result<()> {
     Ok(())
 }
 
+/// Connects to a member that works, if there is one. One that keeps failing only lets requests time out.
+fn working_client(random: &mut Random) -> Client {
+    let working = member::select(|it| it.is_enabled && it.error.is_none());
+    let members = if working == 0 { member::select(|it| it.is_enabled) } else { working };
+    clients::connect(*random.pick(&each(members).collect::<Vec<_>>()), Duration::from_secs(10))
+}
+
 /// Returns the cluster's problems and the advised command, unless it is healthy.
 async fn diagnose(random: &mut Random) -> Result<Option<(String, String)>> {
     let is_replaced =
@@ -571,14 +578,7 @@ async fn diagnose(random: &mut Random) -> Result<Option<(String, String)>> {
         let advice = next.map(|it| format!("{} # {}", it.command, it.reason)).unwrap_or_default();
         return Ok((health != Health::Healthy).then(|| (problems.join(" "), advice)));
     }
-    // A member that keeps failing only lets requests time out.
-    let working = member::select(|it| it.is_enabled && it.error.is_none());
-    let members = if working == 0 { member::select(|it| it.is_enabled) } else { working };
-    let through = *random.pick(&each(members).collect::<Vec<_>>());
-    ensure!(
-        change_membership(&clients::connect(through, Duration::from_secs(10))).await?,
-        "the membership changes"
-    );
+    ensure!(change_membership(&working_client(random)).await?, "the membership changes");
     for id in each(member::wanted()) {
         let read = clients::connect(id, Duration::from_secs(2)).revision().await;
         read.with_context(|| format!("{} does not serve", scenario().hosts[id].name))?;
