@@ -203,7 +203,8 @@ fn clear_alarm(view: &View<'_>, problems: &[Problem]) -> Option<NextStep> {
     // A member that has been wiped has no hash to compare, and must be added again first.
     let is_replacing = problems.iter().any(|problem| problem.kind == ProblemKind::LostData);
     if is_active("CORRUPT") && !is_replacing {
-        let reason = "Find the member whose hash differs and replace it, then disarm the alarm.";
+        let reason = "Find the member whose hash differs and replace it, then disarm the alarm. \
+                      If the only voter has logged a corrupt store, restore a backup instead.";
         return Some(step(reason, "tripod ctl endpoint hashkv --cluster"));
     }
     if is_active("MIGRATING") && !is_active("NOSPACE") {

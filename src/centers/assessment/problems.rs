@@ -444,7 +444,7 @@ fn alarm_problems(view: &View<'_>) -> impl Iterator<Item = (ProblemKind, String)
             "BACKUP" => ": the newest verified backup is too old",
             "MIGRATING" => ": the cluster is a copy of etcd, and rejects clients until the cutover",
             "NOSPACE" => ": the storage quota is exceeded",
-            "CORRUPT" => ": the members' data differs",
+            "CORRUPT" => ": a member's data is corrupt, or differs from that of the others",
             _ => " is active",
         };
         (ProblemKind::Alarm, format!("Alarm {alarm}{meaning}."))
