@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tripod_raft::{NodeId, RaftNode, Status};
 use tripod_storage::{
-    codec,
+    Error, codec,
     command::{AlarmAction, AlarmKind, Command},
     engine::{Engine, Scrubbed},
 };
@@ -24,6 +24,9 @@ const LAG_ENTRIES_MAX: u64 = 1_000;
 const BYTES_PER_S: u64 = 16 << 20;
 /// A step is followed by a pause at least this many times as long, for disks that are slow or busy.
 const PAUSE_FACTOR: u32 = 4;
+/// How often a part that cannot be read is tried, and the pause in between.
+const READ_ATTEMPTS: u32 = 5;
+const READ_BACKOFF: Duration = Duration::from_secs(2);
 /// Interval between passes. The first one begins at the start.
 const INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// How soon corruption that was found otherwise starts a pass.
@@ -36,14 +39,11 @@ const REMINDER_CHECKS: u64 = 60;
 pub(super) async fn until_repair(node: &RaftNode, engine: &Arc<dyn Engine>) {
     loop {
         let (mut position, mut total_bytes, mut errors) = (0, 0, 0);
-        loop {
-            let (engine, started) = (Arc::clone(engine), Instant::now());
-            let step = tokio::task::spawn_blocking(move || engine.scrub(position)).await;
-            let Ok(Some(Scrubbed { next, bytes, error })) = step else { break };
+        while let Some((Scrubbed { next, bytes, error }, time)) = step(engine, position).await {
             (position, total_bytes, errors) =
                 (next, total_bytes + bytes, errors + u64::from(error.is_some()));
             let pause = Duration::from_micros(bytes * 1_000_000 / BYTES_PER_S);
-            let pause = pause.max(PAUSE_FACTOR * started.elapsed());
+            let pause = pause.max(PAUSE_FACTOR * time);
             match error {
                 Some(error) if error.is_corruption() => {
                     let must_restart = wait_for_turn(node, &error.to_string()).await;
@@ -67,6 +67,24 @@ pub(super) async fn until_repair(node: &RaftNode, engine: &Arc<dyn Engine>) {
         while ended.elapsed() < INTERVAL && !engine.take_corruption() {
             sleep(IDLE_INTERVAL).await;
         }
+    }
+}
+
+/// Verifies the part at `position`, and returns how long that took. A read error counts only if it
+/// persists, because it then stops this member or the cluster's writes.
+async fn step(engine: &Arc<dyn Engine>, position: u64) -> Option<(Scrubbed, Duration)> {
+    let mut attempts = 1;
+    loop {
+        let (engine, started) = (Arc::clone(engine), Instant::now());
+        let step = tokio::task::spawn_blocking(move || engine.scrub(position)).await.ok()??;
+        match &step.error {
+            Some(error @ Error::Io { .. }) if attempts < READ_ATTEMPTS => {
+                tracing::warn!(?error, "failed to read a part of the store; trying again");
+            }
+            _ => return Some((step, started.elapsed())),
+        }
+        attempts += 1;
+        sleep(READ_BACKOFF).await;
     }
 }
 
