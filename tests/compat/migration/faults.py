@@ -176,9 +176,14 @@ def refusals(binary):
     assert etcd.client().call("kv/range", **ALL)["kvs"] == small.client().call("kv/range", **ALL)["kvs"]
     etcd.client().put("back")
 
-    # Authentication changes while the command follows.
+    # Several watchers read a backlog. The cutover below compares the result.
     last = Cluster("last", [TRIPOD, "serve"], 1)
-    follower = migrate(etcd, last).expect("following")
+    migrate(etcd, last).expect("following").kill()
+    subprocess.run([TRIPOD, "bench", f"--endpoints={etcd.endpoints}", "--warmup=0", "--clients=64", "--total=7500"], check=True)
+    follower = migrate(etcd, last).expect(f"following at revision {etcd.client().revision()}")
+    assert not re.search("warning|snapshot", follower.log()), follower.log()
+
+    # Authentication changes while the command follows.
     etcd.enable_auth()
     follower.finish(1, "run this again with --user")
     migrate(etcd, last, "cutover", "--pause-timeout=1us").finish(1, "etcd accepts writes again")

@@ -144,12 +144,8 @@ impl<'a> Follower<'a> {
         };
         let mut next = Some(first.ok_or_else(|| transient("etcd has closed the watch"))?);
         let (mut pairs, mut bytes) = (Vec::new(), 0);
-        while let Some((response, permit)) = next {
-            let response = response?;
-            if response.canceled || response.compact_revision != 0 {
-                return Err(transient("etcd has canceled the watch, or compacted what it needs"));
-            }
-            pairs.extend(response.events.into_iter().map(|event| {
+        while let Some((events, permit)) = next {
+            pairs.extend(events?.into_iter().map(|event| {
                 let is_delete = event.r#type() == EventType::Delete;
                 let kv = event.kv.unwrap_or_default();
                 KeyValue {

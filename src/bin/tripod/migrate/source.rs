@@ -5,7 +5,7 @@ use std::{fs::File, io::Write as _, path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
 use sha2::{Digest as _, Sha256};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},
@@ -22,6 +22,7 @@ use tripod::etcd::proto::{
         maintenance_client::MaintenanceClient, watch_client::WatchClient,
         watch_request::RequestUnion,
     },
+    mvccpb::Event,
     unary::{self, Unary},
 };
 use tripod_storage::{LeaseId, Revision};
@@ -35,9 +36,14 @@ use crate::remote::{
 /// How long a call may take, and a stream may stall.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Memory for the events that wait while a snapshot loads. etcd sends a watcher that has fallen
-/// behind only 10,000 revisions per second.
+/// Memory for the events that wait while a snapshot loads.
 const BUFFER_BYTES: u32 = 256 << 20;
+/// etcd sends a watcher that has fallen behind this many revisions every 100 ms, which is less than
+/// it can write. Several watchers then read consecutive batches.
+const BATCH_REVISIONS: u16 = 1_000;
+const WATCHERS_MAX: usize = 4;
+/// After a larger batch, one watcher continues. Several would only take more memory.
+const BATCH_BYTES_MAX: usize = 8 << 20;
 /// Memory of a decoded event, in addition to its key and value.
 const EVENT_OVERHEAD_BYTES: usize = 320;
 /// Concurrent requests for the TTLs of leases.
@@ -50,10 +56,66 @@ const ZERO: Bytes = Bytes::from_static(b"\0");
 /// A connection to one member of etcd.
 pub(super) struct Source(Connection);
 
-/// The responses of a watch on all keys.
+/// The events of a watch on all keys, in whole revisions.
 pub(super) struct Feed {
-    pub(super) responses: mpsc::UnboundedReceiver<(Result<WatchResponse>, OwnedSemaphorePermit)>,
+    pub(super) responses: mpsc::UnboundedReceiver<(Result<Vec<Event>>, OwnedSemaphorePermit)>,
     _reader: JoinSet<()>,
+}
+
+/// What a [`Feed`] reads from.
+struct Watch {
+    source: Source,
+    /// `None` while several watchers catch up.
+    stream: Option<Streaming<WatchResponse>>,
+    /// The last revision that it has returned, or 0.
+    last: Revision,
+    /// How many more revisions etcd had, if the last batch was full and small. Otherwise 0.
+    lag: Revision,
+}
+
+impl Watch {
+    /// Each new watcher repeats a revision, because older releases of etcd drop the deletes at the
+    /// compact revision.
+    async fn receive(&mut self) -> Result<Vec<WatchResponse>> {
+        let source = &self.source;
+        if self.lag > BATCH_REVISIONS.into() {
+            self.stream = None;
+            let starts =
+                (self.last..self.last + self.lag).step_by(usize::from(BATCH_REVISIONS) - 1);
+            let batch =
+                |from| async move { next(&mut source.start_watch(ZERO, from).await?).await };
+            return try_join_all(starts.take(WATCHERS_MAX).map(batch)).await;
+        }
+        let stream = match &mut self.stream {
+            Some(stream) => stream,
+            none => none.insert(source.start_watch(ZERO, self.last).await?),
+        };
+        let response = stream.message().await.map_err(Error::from);
+        let response = response.context("the watch of etcd has failed")?;
+        Ok(vec![response.ok_or_else(|| transient("etcd has closed the watch"))?])
+    }
+
+    async fn next(&mut self) -> Result<Vec<Event>> {
+        let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+        let mut events = Vec::new();
+        for response in self.receive().await? {
+            if response.canceled || response.compact_revision != 0 {
+                return Err(transient("etcd has canceled the watch, or compacted what it needs"));
+            }
+            let [first, last] =
+                [response.events.first(), response.events.last()].map(|it| it.map_or(0, revision));
+            let is_small = prost::Message::encoded_len(&response) <= BATCH_BYTES_MAX;
+            events.extend(response.events.into_iter().filter(|it| revision(it) > self.last));
+            self.last = self.last.max(last);
+            if last - first + 1 < BATCH_REVISIONS.into() {
+                // The next batch would not continue this one.
+                self.lag = 0;
+                break;
+            }
+            self.lag = response.header.filter(|_| is_small).map_or(0, |it| it.revision - self.last);
+        }
+        Ok(events)
+    }
 }
 
 async fn within<T>(limit: Duration, call: impl Future<Output = Result<T, Status>>) -> Result<T> {
@@ -116,10 +178,13 @@ impl Source {
             WatchCreateRequest { key: ZERO, range_end, start_revision: from, ..Default::default() };
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let mut client = WatchClient::new(self.0.clone()).max_decoding_message_size(usize::MAX);
-        let call = client.watch(stream::iter([create]).chain(stream::pending()));
+        // With an open request stream, dropping the responses would not cancel the watch.
+        let call = client.watch(stream::iter([create]));
         let mut responses = within(CALL_TIMEOUT, call).await?.into_inner();
         let created = next(&mut responses).await?;
         if created.canceled {
+            // Older releases report an expired token as a lack of permission here.
+            self.header().await?;
             let (_, reason) = created
                 .cancel_reason
                 .rsplit_once("desc = ")
@@ -131,21 +196,21 @@ impl Source {
 
     /// Watches all keys from a revision, or from now if it is 0.
     pub(super) async fn watch(&self, from: Revision) -> Result<Feed> {
-        let mut stream = self.start_watch(ZERO, from).await?;
+        let (source, stream) = (Self(self.0.clone()), self.start_watch(ZERO, from).await?);
+        let mut watch = Watch { source, stream: Some(stream), last: 0, lag: 0 };
         let ((sender, responses), mut reader) = (mpsc::unbounded_channel(), JoinSet::new());
         let room = Arc::new(Semaphore::new(BUFFER_BYTES as usize));
         reader.spawn(async move {
-            while let Some(response) = stream.next().await {
-                let bytes = response.as_ref().map_or(0, |response| {
-                    prost::Message::encoded_len(response)
-                        + (1 + response.events.len()) * EVENT_OVERHEAD_BYTES
-                });
+            loop {
+                let events = watch.next().await;
+                let size = |event| prost::Message::encoded_len(event) + EVENT_OVERHEAD_BYTES;
+                let bytes = EVENT_OVERHEAD_BYTES + events.iter().flatten().map(size).sum::<usize>();
                 let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(BUFFER_BYTES);
                 let Ok(permit) = Arc::clone(&room).acquire_many_owned(bytes).await else { return };
-                let response =
-                    response.map_err(Error::from).context("the watch of etcd has failed");
-                // The receiver is dropped together with this task.
-                let _ = sender.send((response, permit));
+                let has_failed = events.is_err();
+                if sender.send((events, permit)).is_err() || has_failed {
+                    return;
+                }
             }
         });
         Ok(Feed { responses, _reader: reader })
