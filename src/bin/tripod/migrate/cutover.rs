@@ -3,7 +3,10 @@
 //! Invariant: at most one of them accepts writes. Each attempt has a fence at the target, and an alarm
 //! of its own that stops the source. An alarm is cleared only once its attempt cannot open the target.
 
-use std::time::{Duration, Instant};
+use std::{
+    mem::take,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use tokio::time::{sleep, timeout};
@@ -48,7 +51,8 @@ impl Migration {
             ));
             return Ok(());
         }
-        let mut cutover = self.retry(async || self.prepare().await).await?;
+        let mut is_first = true;
+        let mut cutover = self.retry(async || self.prepare(take(&mut is_first)).await).await?;
         let mut signals = StopSignals::new()?;
         print_progress("stopping etcd's writes");
         let started = Instant::now();
@@ -82,7 +86,7 @@ impl Migration {
     }
 
     /// Does all that is possible while the source accepts writes.
-    async fn prepare(&self) -> Result<Cutover<'_>> {
+    async fn prepare(&self, is_first: bool) -> Result<Cutover<'_>> {
         let mut follower = Follower::connect(self).await?;
         let (alarms, state) = (follower.source.alarms().await?, self.target.state().await?);
         if let Some(alarm) = alarms.iter().find(|alarm| !state.has_raised(alarm)) {
@@ -91,7 +95,13 @@ impl Migration {
                 alarm.alarm().as_str_name()
             );
         }
-        follower.sync_users().await?;
+        // The snapshot also brings etcd's file into memory, which its hash would read page by page.
+        // One in every attempt could make each of them fall behind.
+        if is_first {
+            follower.reload_users().await?
+        } else {
+            follower.sync_users().await?
+        }
         loop {
             let started = Instant::now();
             let revision = follower.catch_up().await?;
@@ -224,7 +234,9 @@ impl Migration {
             }
             sleep(GUARD_INTERVAL).await;
         }
-        print_line("etcd has stopped. No write was seen to reach it after the cutover.");
+        print_line(
+            "All --from endpoints have stopped. No write was seen to reach etcd after the cutover.",
+        );
         Ok(())
     }
 }

@@ -102,9 +102,14 @@ impl<'a> Follower<'a> {
     /// Copies the users and roles if they may have changed.
     pub(super) async fn sync_users(&mut self) -> Result<()> {
         if !self.source.has_same_users(&self.state).await? {
-            self.load_users(&self.download().await?).await?;
+            self.reload_users().await?;
         }
         Ok(())
+    }
+
+    /// Copies the users and roles from a new snapshot.
+    pub(super) async fn reload_users(&mut self) -> Result<()> {
+        self.load_users(&self.download().await?).await
     }
 
     async fn load(&mut self) -> Result<()> {
