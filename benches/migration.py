@@ -35,3 +35,6 @@ with workspace():
     peak = re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{follower.child.pid}/status").read_text())[1]
     print(f"the command used at most {int(peak) / 1000:.0f} MB")
     print(Process("cutover", tripod, "migrate", "cutover", *flags).finish(0, "Cut over").log().splitlines()[-1])
+    started = time.monotonic()
+    source.client().open("maintenance/hashkv", {}, 600).read()
+    print(f"etcd alone hashes its data in {time.monotonic() - started:.1f} s")
