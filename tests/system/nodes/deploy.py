@@ -343,6 +343,8 @@ def main(checks, short_checks, description):
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     with tempfile.TemporaryDirectory(prefix="tripod-deploy-") as directory:
         os.chdir(directory)
+        for tool in "cargo", "rustup":  # scripts/package.sh needs them, and HOME changes
+            os.environ.setdefault(f"{tool.upper()}_HOME", str(pathlib.Path.home() / f".{tool}"))
         os.environ.update(PATH=f"{directory}/bin:{os.environ['PATH']}", HOME=directory, KUBERC="off", NO_PROXY="*")
         # Every machine receives and digests the binary, so it should be small.
         sh(f"mkdir bin; touch acknowledged; strip -o bin/tripod {args.tripod}; ln -s {args.kubectl} bin/kubectl")
