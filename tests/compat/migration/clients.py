@@ -156,4 +156,4 @@ with workspace(), contextlib.ExitStack() as cleanup:
     patroni.cycles(3)
     assert patroni.state() == primary and "demot" not in patroni.process.log().lower(), patroni.process.log()
     assert tripod.client().call("kv/range", key=encode("/service/db/leader"))["kvs"] == lock
-    follower.finish(0, "No write was seen to reach it")
+    follower.finish(0, "No write was seen to reach etcd")
