@@ -21,7 +21,10 @@ pub use self::{
     step::{Step, StepKind},
 };
 use super::{deploy, manifest::Manifest};
-use crate::centers::recovery::{MemberReport, MembershipEntry, Phase, RaftReport};
+use crate::{
+    centers::recovery::{MemberReport, MembershipEntry, Phase, RaftReport},
+    config::{CenterMember, Url},
+};
 
 /// Maximum lag of a member that has caught up. The reports of a busy cluster differ in age.
 const LAG_ENTRIES_MAX: u64 = 1_000;
@@ -193,6 +196,28 @@ impl Observed<'_> {
     /// Returns the current and the former machines.
     pub fn all(&self) -> impl Iterator<Item = &Machine> + Clone {
         self.machines.iter().chain(&self.former)
+    }
+
+    /// Returns the members of the Raft membership whose machines are unknown, without a center or site.
+    /// A run that has installed files while there was no leader may have replaced every list of them.
+    #[must_use]
+    pub fn unlisted(&self) -> Vec<CenterMember> {
+        let reports = self.all().filter_map(|machine| machine.report.as_ref());
+        let views = reports.clone().filter_map(|report| report.raft.as_ref());
+        let views: Vec<_> = self.raft().map_or_else(|| views.collect(), |raft| vec![raft]);
+        let is_unlisted = |entry: &&MembershipEntry| {
+            // One without a name has never served.
+            !entry.name.is_empty()
+                && reports.clone().all(|report| report.member_id != entry.id)
+                && self.all().all(|machine| !machine.hosts(entry))
+        };
+        let member = |entry: &MembershipEntry| {
+            let address = entry.peer_urls.first()?.parse::<Url>().ok()?.host().parse().ok()?;
+            let client_url = deploy::url_at(self.manifest, address, deploy::CLIENT_PORT);
+            let (name, (site, center)) = (entry.name.clone(), Default::default());
+            Some(CenterMember { name, site, center, client_url: client_url.parse().ok()? })
+        };
+        views.iter().flat_map(|raft| &raft.members).filter(is_unlisted).filter_map(member).collect()
     }
 
     /// Returns the machine that `step` concerns, if it is known.

@@ -9,7 +9,7 @@
 //!
 //! This module only names the certificate files; it does not generate them.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use serde::Serialize;
 
@@ -143,8 +143,12 @@ pub fn machines(manifest: &Manifest, state: ClusterState) -> Vec<Machine> {
 }
 
 pub(crate) fn url(manifest: &Manifest, member: &Member, port: u16) -> String {
+    url_at(manifest, member.address, port)
+}
+
+pub(super) fn url_at(manifest: &Manifest, address: IpAddr, port: u16) -> String {
     let scheme = if manifest.tls { "https" } else { "http" };
-    format!("{scheme}://{}", SocketAddr::new(member.address, port))
+    format!("{scheme}://{}", SocketAddr::new(address, port))
 }
 
 /// Formats the voters or the learners as `NAME=URL,...`.

@@ -115,6 +115,7 @@ regressions! {
     neighbor_with_the_same_narrow_link_does_not_succeed_the_leader = 1_775_431,
     member_that_stops_slowly_after_a_disk_error_is_restarted = 218,
     one_failed_read_of_the_scrub_raises_no_alarm = 1_000_700_152,
+    apply_finds_a_leader_that_no_installed_file_names = 1_005_510_045,
 }
 
 #[test]

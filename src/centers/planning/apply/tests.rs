@@ -143,6 +143,21 @@ fn poll_of_a_former_address_blocks_nothing() {
 }
 
 #[test]
+fn finds_former_members_that_only_the_membership_names() {
+    let manifest = Manifest::parse(&without(THREE, &["m1"])).unwrap();
+    let unlisted = |machines: &[Machine]| {
+        let (machines, former) = (machines.to_vec(), Vec::new());
+        let observed = Observed { manifest: &manifest, layout: &manifest, machines, former };
+        let members = observed.unlisted().into_iter();
+        members.map(|it| format!("{} {}", it.name, it.client_url)).collect::<Vec<_>>()
+    };
+    let machines = running(THREE);
+    assert_eq!(unlisted(&machines), [""; 0]);
+    assert_eq!(unlisted(&machines[..2]), ["m3 https://10.81.1.3:2379"]);
+    assert!(unlisted(&machines[1..]).contains(&"m1 https://10.81.1.1:2379".to_owned()));
+}
+
+#[test]
 fn never_bootstraps_a_second_cluster() {
     let (mut wiped, mut lost) = (running(THREE), running(THREE));
     for machine in &mut wiped {

@@ -1,6 +1,6 @@
 //! Takes the steps that [`crate::centers::planning::apply`] plans.
 
-use std::{fmt, time::Duration};
+use std::{collections::BTreeSet, fmt, time::Duration};
 
 use futures::future::{BoxFuture, join_all};
 use tokio::time::{Instant, sleep};
@@ -121,6 +121,15 @@ fn failed(step: &dyn fmt::Display, reason: String) -> RecoveryError {
     Apply.incomplete(Cause::Step { step: step.to_string(), reason })
 }
 
+/// Returns one of `members` for each address that has not been observed.
+fn unknown(observed: &Observed<'_>, mut members: Vec<CenterMember>) -> Vec<CenterMember> {
+    let known = observed.all().flat_map(|it| [it.member.clone(), it.running_member()]);
+    let mut hosts: BTreeSet<_> = known.map(|it| it.client_url.host().to_owned()).collect();
+    members.retain(|member| hosts.insert(member.client_url.host().to_owned()));
+    members.truncate(CENTER_MEMBERS_MAX.saturating_sub(observed.former.len()));
+    members
+}
+
 impl Coordinator {
     /// Compares the manifest with `machines`. `previous` lists the members of the manifest that was
     /// applied last, in case that no machine of this one knows of them.
@@ -230,7 +239,8 @@ impl Coordinator {
         }
     }
 
-    /// Inspects the manifest's machines, and the former ones that they or `previous` name.
+    /// Inspects the manifest's machines, and the former ones that they, `previous` or the Raft
+    /// membership name.
     async fn observe(
         &self,
         access: &dyn Machines,
@@ -244,32 +254,44 @@ impl Coordinator {
             };
             Machine::new(member.clone(), state)
         };
-        let mut machines = join_all(self.expected.iter().map(inspect)).await;
+        let machines = join_all(self.expected.iter().map(inspect)).await;
         let installed = machines.iter().filter_map(|machine| machine.installed.as_ref());
         let own = installed.filter(|installed| installed.cluster() == self.manifest.name());
-        let mut known = self.expected.clone();
-        known.extend(machines.iter().map(Machine::running_member));
-        let current = known.len();
-        for member in own.flat_map(Installed::members).chain(previous.iter().cloned()) {
-            if known.iter().all(|it| it.client_url.host() != member.client_url.host()) {
-                known.push(member);
-            }
+        let listed = own.flat_map(Installed::members).chain(previous.iter().cloned()).collect();
+        let (manifest, former) = (&self.manifest, Vec::new());
+        let mut observed = Observed { manifest, layout: manifest, machines, former };
+        observed.former = join_all(unknown(&observed, listed).iter().map(inspect)).await;
+        self.fetch_reports(&mut observed).await;
+        let unlisted = unknown(&observed, observed.unlisted());
+        if !unlisted.is_empty() {
+            observed.former.extend(join_all(unlisted.iter().map(inspect)).await);
+            self.fetch_reports(&mut observed).await;
         }
-        let mut former =
-            join_all(known[current..].iter().take(CENTER_MEMBERS_MAX).map(inspect)).await;
-        // The reports come last, because a step depends on their being recent.
-        join_all(machines.iter_mut().chain(&mut former).map(|it| self.fetch_report(it))).await;
-        let reports = machines.iter().chain(&former).filter_map(|it| it.report.as_ref());
-        let layout = &self.current(reports).manifest;
-        Observed { manifest: &self.manifest, layout, machines, former }
+        observed
+    }
+
+    /// The reports come after the inspections, because a step depends on their being recent.
+    async fn fetch_reports<'a>(&'a self, observed: &mut Observed<'a>) {
+        let machines = observed.machines.iter_mut().chain(&mut observed.former);
+        join_all(machines.map(|it| self.fetch_report(it))).await;
+        let layout = self.current(observed.all().filter_map(|it| it.report.as_ref()));
+        observed.layout = &layout.manifest;
     }
 
     async fn fetch_report(&self, machine: &mut Machine) {
+        (machine.report, machine.error) = Default::default();
         if machine.state.as_ref().is_ok_and(|state| !state.is_running) {
             return;
         }
         match self.query(&machine.running_member(), REPORT_TIMEOUT).await {
-            Ok(report) if report.cluster == self.manifest.name() => machine.report = Some(report),
+            Ok(report) if report.cluster == self.manifest.name() => {
+                // See `Observed::unlisted`.
+                if machine.member.site.is_empty() {
+                    machine.member.site.clone_from(&report.site);
+                    machine.member.center.clone_from(&report.center);
+                }
+                machine.report = Some(report);
+            }
             Ok(report) => machine.error = format!("it answers for cluster {}", report.cluster),
             Err(error) => machine.error = error.to_string(),
         }
