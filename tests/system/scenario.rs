@@ -87,15 +87,16 @@ fn deploy(guide: &Guide) -> Result<Vec<Pod>> {
     Ok(pods)
 }
 
-/// Sends a VXLAN packet from the host, which is not a node, while no pod sends any.
+/// Sends a VXLAN packet from the host, which is not a node. Its frame has an unknown protocol, so the
+/// device counts it as dropped, unlike the probes that the nodes send each other all the time.
 fn check_overlay_ignores_outsiders(guide: &Guide) -> Result<()> {
     let received = || -> Result<Value> {
         let links = guide.sh("ip -n tripod-city-p1 -json -stats link show tripod-vxlan up")?;
-        Ok(serde_json::from_str::<Value>(&links)?[0]["stats64"]["rx"]["packets"].clone())
+        Ok(serde_json::from_str::<Value>(&links)?[0]["stats64"]["rx"]["dropped"].clone())
     };
     let before = eventually_blocking("the VXLAN device", TIMEOUT, received)?;
     let send = || -> Result<Value> {
-        let packet = [&[0x08, 0, 0, 0, 0x00, 0x74, 0x73, 0][..], &[0x02; 64]].concat();
+        let packet = [&[0x08, 0, 0, 0, 0x00, 0x74, 0x73, 0][..], &[0x88; 64]].concat();
         UdpSocket::bind("0.0.0.0:0")?.send_to(&packet, "10.81.1.1:4789")?;
         // The link keeps packets in order, so the datagram has arrived once this is answered.
         TcpStream::connect("10.81.1.1:2379")?;
