@@ -342,7 +342,7 @@ impl Fault {
             crate::safety::observe_amnesia(self.targets);
             if world::with(|world| world.record.is_forked) && self.random.chance(20) {
                 note("the older disks are empty");
-                world::with(|world| world.has_lost_quorum = true);
+                world::with(|world| world.has_discarded_data = true);
                 world::count("wiped majorities");
                 for (.., copy) in &mut copies {
                     copy.wipe("/data");

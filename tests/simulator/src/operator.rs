@@ -474,7 +474,8 @@ async fn replace_failed_members(
 /// Returns whether so many voters have stopped with a diverged history, or refuse to start without
 /// their data, that it takes a restore.
 fn is_stopped_by_conflict() -> bool {
-    let has_lost_quorum = world::with(|world| world.has_lost_quorum);
+    // The second history may show only after the member that caused it has set its data aside.
+    let has_lost_quorum = world::with(|world| world.has_discarded_data && world.record.is_forked);
     // An empty member of a manifest waits to join instead.
     let refuses = |it: &member::Member| match &it.error {
         Some(error) if REPLACEMENT_ADVICE.iter().any(|how| error.contains(how)) => true,

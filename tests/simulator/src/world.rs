@@ -41,8 +41,8 @@ pub(crate) struct World {
     pub(crate) has_amnesia: bool,
     /// Whether the cluster may need an operator even after all faults have ended.
     pub(crate) needs_operator: bool,
-    /// Whether half of the voters have come back with empty disks.
-    pub(crate) has_lost_quorum: bool,
+    /// Whether an older disk has come back empty, or a member has set its data aside.
+    pub(crate) has_discarded_data: bool,
     /// While these two counts differ, a fault of a link, a process or a disk is in progress.
     pub(crate) faults_started: u64,
     pub(crate) faults_ended: u64,
@@ -208,7 +208,7 @@ impl tracing::Subscriber for Log {
             if !with(|world| world.has_damage) {
                 violation("repair", format_args!("{} has intact data:{text}", host_name()));
             }
-            with(|world| world.has_lost_quorum |= world.record.is_forked);
+            with(|world| world.has_discarded_data = true);
         }
         if text.starts_with(" this member has no data") && text.contains("have a quorum") {
             let (id, now) = os::with(|kernel| (kernel.machine_id(), kernel.now));

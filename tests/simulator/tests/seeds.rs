@@ -116,6 +116,7 @@ regressions! {
     member_that_stops_slowly_after_a_disk_error_is_restarted = 218,
     one_failed_read_of_the_scrub_raises_no_alarm = 1_000_700_152,
     apply_finds_a_leader_that_no_installed_file_names = 1_005_510_045,
+    outdated_and_diverged_voters_are_reported_as_a_lost_quorum = 1_800_941,
 }
 
 #[test]
