@@ -510,11 +510,14 @@ impl Worker {
             return Err(MemberError::TransfereeNotReady("it is a learner".into()));
         }
         // Acknowledgments and the writes in flight may each wait for a slow disk and a slow link.
-        let own = self.shared.counters.latencies(self.log.metrics());
-        let write_time =
-            own.sync_time.unwrap_or_default() + own.quorum_round_trip.unwrap_or_default();
+        let sync_time = self.log.metrics().recent_syncs.shortest().unwrap_or_default();
+        let write_time = sync_time + self.shared.counters.quorum_round_trips.longest();
         let silence_max = self.limits.election_timeout + 2 * write_time;
-        if !self.is_near_end(to) || self.time_since_ack(to).is_none_or(|it| it >= silence_max) {
+        // On a poor link, the responses to heartbeats come too late to count as acknowledgments.
+        let tested_at = *self.shared.counters.peers.get(to).tested_at.lock();
+        let is_tested = tested_at.is_some_and(|at| at.elapsed() < self.limits.election_timeout);
+        let responds = is_tested || self.time_since_ack(to).is_some_and(|it| it < silence_max);
+        if !self.is_near_end(to) || !responds {
             return Err(MemberError::TransfereeNotReady("it is unresponsive or lagging".into()));
         }
         self.paused.store(true, Ordering::SeqCst);
@@ -528,7 +531,7 @@ impl Worker {
                 return Err(MemberError::TransfereeNotReady("it did not catch up in time".into()));
             }
             tokio::time::sleep(self.limits.heartbeat_interval / 20).await;
-            let is_ready = self.is_caught_up(to) && self.is_active(to);
+            let is_ready = self.is_caught_up(to) && (is_tested || self.is_active(to));
             confirmations = if is_ready { confirmations + 1 } else { 0 };
         }
         let guard = self.sole_voter.begin_change();

@@ -132,6 +132,14 @@ impl RecentTimes {
         let recent = self.has_any_within(MEASUREMENT_AGE_MAX).then(|| *self.0.lock())?;
         recent.iter().map(|entry| entry.map(|(_, time)| time)).min().flatten()
     }
+
+    /// Returns the longest time that is not older than [`MEASUREMENT_AGE_MAX`], or zero. A timeout
+    /// must allow for it.
+    pub(crate) fn longest(&self) -> Duration {
+        let recent = self.0.lock().into_iter().flatten();
+        let recent = recent.filter(|(at, _)| at.elapsed() < MEASUREMENT_AGE_MAX);
+        recent.map(|(_, time)| time).max().unwrap_or_default()
+    }
 }
 
 /// Whether something held in each of the last 16 samples. Only one task may record them.
@@ -193,6 +201,8 @@ pub(crate) struct PeerMetrics {
     pub(crate) late_heartbeats: RecentFlags,
     /// When the last of those was noticed.
     pub(crate) late_heartbeat_at: Mutex<Option<Instant>>,
+    /// When it last returned the result of a link test.
+    pub(crate) tested_at: Mutex<Option<Instant>>,
     round_trip: Histogram,
     last_probe: AtomicU8,
     /// Round-trip time of the last successful probe.
@@ -229,6 +239,7 @@ impl Default for PeerMetrics {
             pre_votes: PreVotes::default(),
             late_heartbeats: RecentFlags::default(),
             late_heartbeat_at: Mutex::default(),
+            tested_at: Mutex::default(),
             // Same buckets as etcd.
             round_trip: Histogram::for_durations(Duration::from_micros(100), 14),
             last_probe: AtomicU8::new(NOT_PROBED),

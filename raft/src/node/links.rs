@@ -46,7 +46,10 @@ impl RaftNode {
             let leader = Leader { id: self.inner.config.node_id, has_unstable_link };
             let request = codec::encode(&(leader, also));
             let reply = self.call_member(id, link_test::CALL_TEST, &request, link_test::TIMEOUT);
-            return codec::decode(&reply.await.ok()?).ok()?;
+            let result: Option<LinkTest> = codec::decode(&reply.await.ok()?).ok()?;
+            *self.inner.shared.counters.peers.get(id).tested_at.lock() =
+                result.map(|_| Instant::now());
+            return result;
         }
         let (sender, receiver) = oneshot::channel();
         let (raft, network) = (self.inner.raft.clone(), self.inner.network.clone());
