@@ -376,17 +376,20 @@ impl Worker {
         self.change(ChangeMembers::SetNodes([(id, peer)].into())).await
     }
 
-    /// Demotes voters to learners. If the leader fails midway, [`Worker::maintain`] promotes them
-    /// again, and the caller must retry.
+    /// Makes members permanent learners. If that fails midway, they may be learners that
+    /// [`Worker::maintain`] promotes again, so the caller must retry whatever their role.
     async fn demote(&self, ids: BTreeSet<NodeId>) -> Result<(), MemberError> {
         let membership = self.membership();
         let membership = membership.membership();
-        if !ids.is_subset(&voters(membership)) || ids.contains(&self.node_id) {
+        if ids.iter().any(|id| *id == self.node_id || membership.get_node(id).is_none()) {
             return Err(MemberError::NotFound);
         }
         let learner = |(id, peer): (&NodeId, &Peer)| (*id, Peer { promote: false, ..peer.clone() });
         let learners = membership.nodes().filter(|(id, _)| ids.contains(id)).map(learner).collect();
-        self.remove_voters(membership, ids, true).await?;
+        let voters = &ids & &voters(membership);
+        if !voters.is_empty() {
+            self.remove_voters(membership, voters, true).await?;
+        }
         self.change(ChangeMembers::SetNodes(learners)).await
     }
 

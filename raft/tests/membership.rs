@@ -246,6 +246,10 @@ async fn demoted_voters_remain_learners() {
         assert!(!node.status().members[id].peer.promote, "it would be promoted automatically");
     }
     assert_eq!(voters(&node), 3);
+    // An interrupted demotion leaves a learner like this one.
+    node.add_voter(6, TestNetwork::peer(6)).await.unwrap();
+    node.demote_voters([6].into()).await.unwrap();
+    assert!(!node.status().members[&6].peer.promote, "it would be promoted automatically");
     cluster.shutdown().await;
 }
 

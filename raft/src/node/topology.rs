@@ -39,7 +39,8 @@ impl RaftNode {
         self.change(Change::SetLocation(id, center, site)).await
     }
 
-    /// Demotes voters other than the leader to learners.
+    /// Demotes members other than the leader to learners. After an error, call it again even if they
+    /// are learners by then: they would otherwise be promoted automatically.
     ///
     /// # Errors
     /// See [`MemberError`].

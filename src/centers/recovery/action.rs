@@ -113,7 +113,7 @@ pub enum Action {
     Remove(u64),
     /// On the leader: promote the learner with this ID.
     PromoteLearner(u64),
-    /// On the leader: demote the voter with this ID.
+    /// On the leader: make the member with this ID a learner that is not promoted automatically.
     DemoteVoter(u64),
     /// On the leader: transfer leadership to the voter with this ID.
     TransferLeader(u64),

@@ -14,11 +14,17 @@ pub(super) async fn perform(recovery: &Recovery, action: Action) -> Result<Actio
     let node = recovery.node().filter(RaftNode::is_leader);
     let node = node.ok_or_else(|| ApiError::unavailable("this member is not the leader"))?;
     let is_learner = |id| node.status().members.get(&id).map(|member| member.is_learner);
+    let commit = async || node.propose(Command::Noop).await.map_err(ApiError::unavailable);
+    let is_repeated = || match action {
+        Action::Remove(id) => is_learner(id).is_none(),
+        Action::PromoteLearner(id) => is_learner(id) == Some(false),
+        _ => false,
+    };
+    // A membership takes effect before it is committed, so the next leader may discard it.
+    if is_repeated() && commit().await.map(|_| is_repeated())? {
+        return Ok(ActionResult::Done);
+    }
     match action {
-        // A repeated step has nothing left to do.
-        Action::Remove(id) if is_learner(id).is_none() => {}
-        Action::PromoteLearner(id) if is_learner(id) == Some(false) => {}
-        Action::DemoteVoter(id) if is_learner(id) == Some(true) => {}
         Action::AddLearner { peer_urls, .. } | Action::Move { peer_urls, .. }
             if peer_urls.is_empty() || peer_urls.iter().any(|url| url.parse::<Url>().is_err()) =>
         {
@@ -33,7 +39,7 @@ pub(super) async fn perform(recovery: &Recovery, action: Action) -> Result<Actio
         Action::PromoteLearner(id) => node.promote(id).await?,
         Action::DemoteVoter(id) => node.demote_voters([id].into()).await?,
         Action::TransferLeader(id) => node.transfer_leader(id).await?,
-        Action::Barrier => drop(node.propose(Command::Noop).await.map_err(ApiError::unavailable)?),
+        Action::Barrier => drop(commit().await?),
         Action::Hash => {
             let hashes = corruption::hash_all_members(&node).await;
             let (revision, hashes) = hashes.map_err(ApiError::unavailable)?;

@@ -14,7 +14,7 @@ use tripod::{
         recovery::coordinator::{self, Downtime},
     },
     config::CenterMember,
-    deployment::Coordinator,
+    deployment::{Coordinator, ProblemKind},
 };
 use tripod_test_support::random::Random;
 
@@ -31,13 +31,14 @@ use crate::{
 };
 
 /// The figures that a batch of these seeds must have.
-pub(crate) const EFFECTS: [&str; 6] = [
+pub(crate) const EFFECTS: [&str; 7] = [
     "undisturbed switchovers",
     "undisturbed applies",
     "promotions during a switchover",
     "machines bootstrapped",
     "machines replaced",
     "applies beside a cut-off member",
+    "switchovers that outlasted a fault",
 ];
 /// The longest time without a successful write during an undisturbed command.
 const PAUSE_MAX: Time = 3 * SECOND;
@@ -82,6 +83,39 @@ pub(crate) async fn run(random: &mut Random) {
         }
     }
     operator::repair(random).await;
+    if scenario().centers > 1 {
+        world::with(|world| world.needs_operator = true);
+        interrupt_membership_changes(random).await;
+        operator::repair(random).await;
+    }
+}
+
+/// Interrupts the quorum just as a switchover changes the voters. If it then reports success, the voters
+/// must be the promised ones, and stay so.
+async fn interrupt_membership_changes(random: &mut Random) {
+    let (site, mut faults) = (scenario().remote_site() & member::wanted(), Faults::default());
+    let interrupt = async {
+        let has_moved = || member::select(|member| member.is_leader) & site != 0;
+        let (waits_for_leader, deadline) = (random.chance(70), os::now() + 10 * SECOND);
+        while waits_for_leader && !has_moved() && os::now() < deadline {
+            os::sleep(5 * MILLISECOND).await;
+        }
+        os::sleep(random.bits() % (600 * MILLISECOND)).await;
+        let leaders = member::select(|member| member.is_leader);
+        let targets = *random.pick(&[leaders, member::wanted() & !leaders]);
+        let kind = *random.pick(&[Kind::Pause, Kind::Partition, Kind::Kill]);
+        faults.start(kind, targets, log_uniform(random, SECOND / 2, 3 * SECOND), random.fork());
+    };
+    let command = Command::Switchover(scenario().sites()[1]);
+    let run = operator::run(command, scenario().operator(), COMMAND_TIME_MAX, usize::MAX);
+    let (has_succeeded, ()) = tokio::join!(run, interrupt);
+    faults.end().await;
+    os::sleep(5 * SECOND).await;
+    let problems = operator::status().await.problems;
+    if has_succeeded && problems.iter().any(|it| it.kind == ProblemKind::Layout) {
+        violation("switchover", format_args!("it has reported success, but: {problems:?}"));
+    }
+    world::with(|world| world.count(EFFECTS[6], has_succeeded.into()));
 }
 
 pub(crate) async fn switch_over(random: &mut Random) {
