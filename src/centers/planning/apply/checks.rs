@@ -165,8 +165,11 @@ impl Observed<'_> {
             StepKind::Add => {
                 let Some(report) = &machine?.report else { return machine.map(no_answer) };
                 let is_awaited = self.entry(machine?).is_some_and(|entry| entry.name.is_empty());
-                (is_awaited && report.join_error.is_none() && !report.is_fenced())
-                    .then(|| format!("{} is joining", step.member))
+                // A founder that waits for its peers may start under its first ID at any moment.
+                let is_founding = report.phase == Phase::Waiting && !report.has_lost_data;
+                let wait = report.join_error.as_ref().map(|reason| format!(": {reason}"));
+                (is_awaited && (wait.is_none() || is_founding) && !report.is_fenced())
+                    .then(|| format!("{} is joining{}", step.member, wait.unwrap_or_default()))
             }
             StepKind::Promote => machine.filter(|it| !self.is_caught_up(it)).map(behind),
             // The signal would end a process that has only just started.

@@ -158,6 +158,24 @@ fn finds_former_members_that_only_the_membership_names() {
 }
 
 #[test]
+fn late_founder_keeps_its_id() {
+    let plan = |phase, has_lost_data| {
+        let mut machines = running(THREE);
+        for report in machines.iter_mut().filter_map(|machine| machine.report.as_mut()) {
+            report.raft.as_mut().unwrap().members[2].name.clear();
+        }
+        let join_error = Some("why".to_owned());
+        machines[2].state.as_mut().unwrap().has_data = false;
+        machines[2].report =
+            Some(MemberReport { phase, has_lost_data, join_error, ..Default::default() });
+        plan(machines, THREE)
+    };
+    assert_eq!(plan(Phase::Waiting, false), "Add m3, Promote m3, m3 is joining: why");
+    assert_eq!(plan(Phase::Waiting, true), "Add m3, Promote m3");
+    assert_eq!(plan(Phase::Starting, false), "Add m3, Promote m3");
+}
+
+#[test]
 fn never_bootstraps_a_second_cluster() {
     let (mut wiped, mut lost) = (running(THREE), running(THREE));
     for machine in &mut wiped {
