@@ -9,13 +9,11 @@
 //!   started (etcd adds the voter immediately).
 
 mod rules;
+mod transfer;
 
 use std::{
     collections::BTreeSet,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -133,15 +131,6 @@ pub(crate) struct Worker {
     pub(crate) paused: Arc<AtomicBool>,
     /// When this member last stepped down because its store stalled.
     pub(crate) last_step_down: Mutex<Option<Instant>>,
-}
-
-/// Resumes proposals when dropped.
-struct PauseGuard<'a>(&'a AtomicBool);
-
-impl Drop for PauseGuard<'_> {
-    fn drop(&mut self) {
-        self.0.store(false, Ordering::SeqCst);
-    }
 }
 
 impl Worker {
@@ -493,79 +482,6 @@ impl Worker {
         let result = self.change_membership(noop, retain).await;
         tracing::info!(?result, "completed an unfinished joint configuration");
         result
-    }
-
-    /// Transfers leadership to `to`.
-    ///
-    /// openraft cannot abort a transfer: the leader rejects writes and sends no heartbeats until
-    /// the next election. The transfer therefore starts only once the target is responsive and
-    /// fully caught up. Proposals are paused briefly to let it catch up.
-    async fn transfer(&self, to: NodeId) -> Result<(), MemberError> {
-        if to == self.node_id {
-            return Ok(());
-        }
-        let membership = self.membership();
-        let membership = membership.membership();
-        if membership.get_node(&to).is_none() {
-            return Err(MemberError::NotFound);
-        }
-        if !voters(membership).contains(&to) {
-            return Err(MemberError::TransfereeNotReady("it is a learner".into()));
-        }
-        // Acknowledgments and the writes in flight may each wait for a slow disk and a slow link.
-        let sync_time = self.log.metrics().recent_syncs.shortest().unwrap_or_default();
-        let write_time = sync_time + self.shared.counters.quorum_round_trips.longest();
-        let silence_max = self.limits.election_timeout + 2 * write_time;
-        // On a poor link, the responses to heartbeats come too late to count as acknowledgments.
-        let tested_at = *self.shared.counters.peers.get(to).tested_at.lock();
-        let is_tested = tested_at.is_some_and(|at| at.elapsed() < self.limits.election_timeout);
-        let responds = is_tested || self.time_since_ack(to).is_some_and(|it| it < silence_max);
-        if !self.is_near_end(to) || !responds {
-            return Err(MemberError::TransfereeNotReady("it is unresponsive or lagging".into()));
-        }
-        self.paused.store(true, Ordering::SeqCst);
-        let _paused = PauseGuard(&self.paused);
-        let deadline = Instant::now() + self.limits.election_timeout + 4 * write_time;
-        let mut confirmations = 0;
-        // Require two consecutive checks, because the metrics may lag the Raft core by one
-        // iteration.
-        while confirmations < 2 {
-            if Instant::now() >= deadline {
-                return Err(MemberError::TransfereeNotReady("it did not catch up in time".into()));
-            }
-            tokio::time::sleep(self.limits.heartbeat_interval / 20).await;
-            let is_ready = self.is_caught_up(to) && (is_tested || self.is_active(to));
-            confirmations = if is_ready { confirmations + 1 } else { 0 };
-        }
-        let guard = self.sole_voter.begin_change();
-        let result = self.raft.trigger().transfer_leader(to).await;
-        drop(guard);
-        result.map_err(|_| MemberError::Stopped)?;
-        let mut metrics = self.raft.server_metrics();
-        let transferred = async {
-            while metrics.borrow_watched().current_leader != Some(to) {
-                if metrics.changed().await.is_err() {
-                    return;
-                }
-            }
-        };
-        match tokio::time::timeout(2 * self.limits.election_timeout, transferred).await {
-            Ok(()) => Ok(()),
-            Err(_) => Err(MemberError::TransferTimeout),
-        }
-    }
-
-    /// Returns whether no local proposals are in flight and the target has the entire log.
-    fn is_caught_up(&self, to: NodeId) -> bool {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let matched = metrics
-            .replication
-            .as_ref()
-            .and_then(|by_member| by_member.get(&to).copied().flatten());
-        self.shared.pending_batches() == 0
-            && metrics.last_log_index.is_some()
-            && metrics.last_log_index == matched.map(|log_id| log_id.index)
     }
 }
 
