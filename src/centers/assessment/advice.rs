@@ -319,12 +319,17 @@ fn end_promotion(view: &View<'_>, promote: String, has_witness: bool) -> NextSte
     let knows_decision =
         |report: &MemberReport| report.decision.is_some() || Some(report.newest_epoch) > view.epoch;
     let has_primary = |state| view.at_primary_site().any(|member| member.state == state);
-    if view.reachable().count() == view.members.len()
+    let is_undecided = view.reachable().count() == view.members.len()
         && has_witness
-        && !view.reachable().any(|(_, report)| knows_decision(report))
-        && has_primary(MemberState::Waiting)
-        && !has_primary(MemberState::Fenced)
-    {
+        && !view.reachable().any(|(_, report)| knows_decision(report));
+    if is_undecided && needs_fenced_voters(view) {
+        let reason = format!(
+            "The promotion refuses to finish, because {shortfall}. It cannot be abandoned either, \
+             because the voters of the primary site are no quorum. Unless it is still running, force it."
+        );
+        return step(reason, promote + " --accept-data-loss");
+    }
+    if is_undecided && has_primary(MemberState::Waiting) && !has_primary(MemberState::Fenced) {
         let reason = format!(
             "The promotion cannot finish safely, because {shortfall}. Unless it is still running, \
              abandon it: start the primary site, and then fail back."
@@ -336,6 +341,20 @@ fn end_promotion(view: &View<'_>, promote: String, has_witness: bool) -> NextSte
         reason += &format!(" First start those of {unreachable} that are not lost for good.");
     }
     step(reason, promote)
+}
+
+/// Returns whether all voters of the best fenced log are reachable with their data, and those of the
+/// primary site are no quorum, as after the promotion of a remote learner.
+fn needs_fenced_voters(view: &View<'_>) -> bool {
+    let logs = view.reachable().filter_map(|(_, report)| report.log.as_ref());
+    let Some(log) = logs.max_by_key(|log| (log.epoch, log.last)) else { return false };
+    let reports = view.reachable().map(|(_, report)| report);
+    let voters: Vec<_> =
+        reports.filter(|it| it.has_data && log.voters.contains(&it.member_id)).collect();
+    let primary = voters.iter().filter(|it| it.site == view.observations.primary_site);
+    !voters.is_empty()
+        && voters.len() == log.voters.len()
+        && primary.count() < majority(voters.len())
 }
 
 /// Returns why `promote` would refuse to run without accepting the loss of data.

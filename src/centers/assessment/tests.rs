@@ -263,6 +263,16 @@ fn promotion_that_cannot_finish_is_abandoned() {
     let stuck = interrupted.edit("r2", |report| report.has_data = false);
     assert_eq!(next(stuck.clone()), "tripod center start --without-remote");
     assert_eq!(next(stuck.clone().hide("r2")), promote, "r2 may have its data");
+    let with_voters = |names: &str| {
+        let reports = stuck.members.iter().filter(|member| names.contains(&member.name));
+        let voters: Vec<_> = reports.map(|it| it.report.as_ref().unwrap().member_id).collect();
+        stuck
+            .clone()
+            .edit("r1 r3", |report| report.log.as_mut().unwrap().voters.clone_from(&voters))
+    };
+    assert_eq!(next(with_voters("p1 d1 r1")), "tripod center start --without-remote");
+    assert_eq!(next(with_voters("p1 d1 r1 r3")), format!("{promote} --accept-data-loss"));
+    assert_eq!(next(with_voters("p1 d1 r1 r3").down("p2")), promote, "p2 may know more");
     let forgotten = stuck.clone().edit("r1", |report| report.has_data = false);
     assert_eq!(next(forgotten), promote, "r1 and r2 may have served");
     assert!(assess(&stuck.clone().down("p2")).next.unwrap().reason.contains("start those of p2"));

@@ -37,6 +37,8 @@ const COMMAND_TIME_MAX: Time = 40 * SECOND;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Command {
     Promote,
+    /// With `--accept-data-loss`, which excuses no lost `site` write.
+    ForcePromote,
     Failback,
     StartWithoutRemote,
     /// The same, with a manifest that is being applied.
@@ -54,7 +56,8 @@ impl Command {
                 if words.next() == Some(scenario().sites()[0]) {
                     scenario().reverse();
                 }
-                Some(Self::Promote)
+                let is_forced = words.next() == Some("--accept-data-loss");
+                Some(if is_forced { Self::ForcePromote } else { Self::Promote })
             }
             // The advice allows either site.
             "switchover" => {
@@ -114,8 +117,9 @@ async fn execute(command: Command, steps: watch::Sender<usize>, steps_max: usize
         coordinator.start_without_remote().await?;
         return Ok(());
     }
-    if command == Command::Promote {
-        coordinator.plan_promotion(scenario().sites()[1], DataLoss::Refuse).await?.run().await?;
+    if matches!(command, Command::Promote | Command::ForcePromote) {
+        let loss = if command == Command::Promote { DataLoss::Refuse } else { DataLoss::Accept };
+        coordinator.plan_promotion(scenario().sites()[1], loss).await?.run().await?;
         os::with(|kernel| kernel.record_effect(Kind::SiteLoss.effect()));
         return Ok(());
     }

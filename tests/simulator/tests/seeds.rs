@@ -116,6 +116,7 @@ regressions! {
     leader_hands_over_although_its_heartbeats_time_out = 1_840_041,
     interrupted_demotion_is_completed = 1_005_600_038,
     apply_waits_for_a_late_founder = 1_005_600_032,
+    promotion_that_cannot_be_abandoned_is_forced = 1_900_839,
     member_that_stops_slowly_after_a_disk_error_is_restarted = 218,
     one_failed_read_of_the_scrub_raises_no_alarm = 1_000_700_152,
     apply_finds_a_leader_that_no_installed_file_names = 1_005_510_045,
