@@ -112,6 +112,12 @@ async fn namespace_storage_is_limited_for_users_and_controllers() -> Result<()> 
         expect(201, fixture.as_tenant("a", "POST", CONFIG_MAPS, &config_map("three", 0)).await?)
     })
     .await?;
+    // This one alone takes its namespace far beyond the limit.
+    fixture.add_tenant("c", "admin").await?;
+    let (sets, mut large) = ("/apis/apps/v1/namespaces/c/replicasets", workload(1));
+    large["spec"]["template"]["spec"]["containers"][0]["args"] = json!(["a".repeat(700_000)]);
+    expect(201, fixture.as_tenant("c", "POST", sets, &large).await?)?;
+    fixture.wait_for(sets, "/items/0/status/conditions/0/type", json!("ReplicaFailure")).await?;
     fixture.cluster.close()
 }
 

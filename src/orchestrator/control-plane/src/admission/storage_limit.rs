@@ -53,6 +53,8 @@ const SHORTENED_BYTES_MAX: usize = DECODED_BYTES_MAX + DECODED_BYTES_MAX / 4;
 /// JSON size to which a status, a heartbeat or a step toward deletion may take an object, however
 /// short memory is.
 const SMALL_OBJECT_BYTES: usize = 16 << 10;
+/// JSON size to which a controller may grow a status, however full the namespace is.
+const CONTROLLER_STATUS_BYTES: usize = 2 << 10;
 const RETRY_AFTER_S: u64 = 10;
 
 /// How long a write is still allowed while the store fills up.
@@ -222,10 +224,17 @@ fn check_objects(attrs: &Attributes<'_>, object: &Value) -> Result<(), Status> {
         true => ("Events", usage.events, limit / EXTRA_DIVISOR),
         false => ("objects", usage.objects, limit),
     };
+    // One batch of pods can overshoot the limit, and their owner must still say why it has too few.
+    let is_report = || {
+        attrs.subresource == "status"
+            && attrs.user.name.starts_with("system:serviceaccount:kube-system:")
+            && object["status"].to_string().len() <= CONTROLLER_STATUS_BYTES
+    };
     let is_over = match attrs.old {
         None => used >= limit,
         Some(old) => {
             used >= limit.saturating_add(limit / EXTRA_DIVISOR)
+                && !is_report()
                 && attrs.cache.grows(attrs.resource, old, object)
         }
     };
