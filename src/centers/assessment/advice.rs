@@ -325,7 +325,8 @@ fn end_promotion(view: &View<'_>, promote: String, has_witness: bool) -> NextSte
     if is_undecided && needs_fenced_voters(view) {
         let reason = format!(
             "The promotion refuses to finish, because {shortfall}. It cannot be abandoned either, \
-             because the voters of the primary site are no quorum. Unless it is still running, force it."
+             because the primary site has too few voters for a quorum. Unless it is still running, \
+             force it, which may lose site writes."
         );
         return step(reason, promote + " --accept-data-loss");
     }
