@@ -319,16 +319,17 @@ fn end_promotion(view: &View<'_>, promote: String, has_witness: bool) -> NextSte
     let knows_decision =
         |report: &MemberReport| report.decision.is_some() || Some(report.newest_epoch) > view.epoch;
     let has_primary = |state| view.at_primary_site().any(|member| member.state == state);
-    let is_undecided = view.reachable().count() == view.members.len()
-        && has_witness
-        && !view.reachable().any(|(_, report)| knows_decision(report));
-    if is_undecided && needs_fenced_voters(view) {
+    let is_complete = view.reachable().count() == view.members.len();
+    let is_undecided =
+        is_complete && has_witness && !view.reachable().any(|(_, report)| knows_decision(report));
+    let is_primary_fenced = view.at_primary_site().all(|it| it.state == MemberState::Fenced);
+    if is_undecided && needs_fenced_voters(view) || is_complete && is_primary_fenced {
         let reason = format!(
             "The promotion refuses to finish, because {shortfall}. It cannot be abandoned either, \
-             because the primary site has too few voters for a quorum. Unless it is still running, \
-             force it, which may lose site writes."
+             because the primary site has too few unfenced voters for a quorum. Unless it is still \
+             running or you can mount a missing disk, add --accept-data-loss, which may lose site writes."
         );
-        return step(reason, promote + " --accept-data-loss");
+        return step(reason, promote);
     }
     if is_undecided && has_primary(MemberState::Waiting) && !has_primary(MemberState::Fenced) {
         let reason = format!(

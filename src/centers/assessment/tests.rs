@@ -252,7 +252,10 @@ fn only_an_undecided_promotion_is_abandoned() {
 
 #[test]
 fn promotion_that_cannot_finish_is_abandoned() {
-    let next = |observations| assess(&observations).next.unwrap().command;
+    let next = |observations| {
+        let next = assess(&observations).next.unwrap();
+        next.command + if next.reason.contains("--accept-data-loss") { ", forced" } else { "" }
+    };
     let interrupted = healthy()
         .edit(PRIMARY, |report| (report.phase, report.raft) = (Phase::Waiting, None))
         .fence(REMOTE, 0)
@@ -271,10 +274,13 @@ fn promotion_that_cannot_finish_is_abandoned() {
             .edit("r1 r3", |report| report.log.as_mut().unwrap().voters.clone_from(&voters))
     };
     assert_eq!(next(with_voters("p1 d1 r1")), "tripod center start --without-remote");
-    assert_eq!(next(with_voters("p1 d1 r1 r3")), format!("{promote} --accept-data-loss"));
+    assert_eq!(next(with_voters("p1 d1 r1 r3")), format!("{promote}, forced"));
     assert_eq!(next(with_voters("p1 d1 r1 r3").down("p2")), promote, "p2 may know more");
     let forgotten = stuck.clone().edit("r1", |report| report.has_data = false);
-    assert_eq!(next(forgotten), promote, "r1 and r2 may have served");
+    assert_eq!(next(forgotten.clone()), promote, "r1 and r2 may have served");
+    let all_fenced = forgotten.fence(PRIMARY, 0);
+    assert_eq!(next(all_fenced.clone()), format!("{promote}, forced"));
+    assert_eq!(next(all_fenced.hide("r2")), promote, "r2 may have its data");
     assert!(assess(&stuck.clone().down("p2")).next.unwrap().reason.contains("start those of p2"));
     let decision = crate::centers::recovery::Decision { epoch: 1, ..Default::default() };
     assert_eq!(next(stuck.edit("r1", |report| report.decision = Some(decision.clone()))), promote);

@@ -56,7 +56,7 @@ impl Command {
                 if words.next() == Some(scenario().sites()[0]) {
                     scenario().reverse();
                 }
-                let is_forced = words.next() == Some("--accept-data-loss");
+                let is_forced = advice.contains("add --accept-data-loss");
                 Some(if is_forced { Self::ForcePromote } else { Self::Promote })
             }
             // The advice allows either site.
