@@ -134,10 +134,9 @@ impl Observed<'_> {
         let voters = self.machines.iter().filter(|machine| votes(machine)).count();
         let remote = self.machines.iter().filter(|machine| self.is_remote(machine));
         let others = remote.filter(|other| other.name() != machine.name()).count();
+        // Even with `fall-back`, writes first wait for seconds, until the REMOTE alarm is raised.
         let confirms = self.is_remote(machine)
-            && machine.installed.as_ref().is_some_and(|it| {
-                it.text("default-durability") == "site" && it.text("when-site-lost") != "fall-back"
-            });
+            && machine.installed.as_ref().is_some_and(|it| it.text("default-durability") == "site");
         if self.has_failed(machine) || step.kind == StepKind::Demote {
             None
         } else if is_restart && votes(machine) && voters - 1 < majority(voters) {

@@ -88,11 +88,12 @@ fn takes_only_the_necessary_steps_in_a_safe_order() {
     ] {
         assert_eq!(plan(running(old), &new), want, "{new}");
     }
-    let thin = without(EXAMPLE, &["r3"]) + "durability: site\n";
-    assert!(
-        plan(running(&thin), &(thin.clone() + SETTING))
-            .starts_with("Restart r2!, Restart r1!, Restart p2,")
-    );
+    for policy in ["fail", "fall-back"] {
+        let thin =
+            without(EXAMPLE, &["r3"]) + &format!("durability: site\nwhen-site-lost: {policy}\n");
+        let plan = plan(running(&thin), &(thin.clone() + SETTING));
+        assert!(plan.starts_with("Restart r2!, Restart r1!, Restart p2,"), "{plan}");
+    }
 }
 
 #[test]
