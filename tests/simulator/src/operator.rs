@@ -166,6 +166,7 @@ pub(crate) async fn run(
     let process = os::spawn(machine, async move || {
         let result = execute(command, step, steps_max).await;
         note(format_args!("{command:?}: {:?}", result.as_ref().map_err(ToString::to_string)));
+        world::with(|world| world.last_error = result.as_ref().err().map(ToString::to_string));
         let _ = done.send(result.is_ok());
     });
     tokio::select! {

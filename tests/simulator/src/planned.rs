@@ -287,25 +287,24 @@ async fn converge(text: &str, is_healthy: bool, random: &mut Random) -> bool {
         tokio::join!(attempts, disturb(&mut faults, random));
         faults.end().await;
         os::sleep(5 * SECOND).await;
-        // After a cold start, the primary site waits for its only remote member, which is lost.
-        // Otherwise the command is refused.
-        let remote = scenario().remote_site();
+        // After a cold start, the primary site waits for its only remote member, if that is lost or new.
         let is_listed =
             |id: &MachineId| text.contains(&format!("{},", scenario().hosts[*id].address));
-        if member::select(|it| it.holds > 0) & remote != 0
-            && each(remote).filter(is_listed).count() == 1
-        {
-            operator::run(
-                Command::StartWith(Text(text.to_owned().leak())),
-                scenario().operator(),
-                COMMAND_TIME_MAX,
-                usize::MAX,
-            )
-            .await;
-        }
+        let may_wait = each(scenario().remote_site()).filter(is_listed).count() == 1;
         // A plan that is made without a leader lacks the changes of the membership.
-        if !run().await && !run().await {
-            violation("apply", "it fails, although all faults have ended");
+        let (mut failures, mut has_waited) = (0, false);
+        while !run().await {
+            let error = world::with(|world| world.last_error.take()).unwrap_or_default();
+            if may_wait && !has_waited && error.contains("start --without-remote") {
+                has_waited = true;
+                let start = Command::StartWith(Text(text.to_owned().leak()));
+                operator::run(start, scenario().operator(), COMMAND_TIME_MAX, usize::MAX).await;
+                continue;
+            }
+            failures += 1;
+            if failures == 2 {
+                violation("apply", "it fails, although all faults have ended");
+            }
         }
     }
     if !run().await || APPLIES.lock().last_plan.0 {

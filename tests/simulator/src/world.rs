@@ -46,6 +46,8 @@ pub(crate) struct World {
     /// While these two counts differ, a fault of a link, a process or a disk is in progress.
     pub(crate) faults_started: u64,
     pub(crate) faults_ended: u64,
+    /// The error of the operator's last command.
+    pub(crate) last_error: Option<String>,
     seed: u64,
     logs: bool,
     pub(crate) figures: BTreeMap<&'static str, u64>,

@@ -157,10 +157,9 @@ impl Observed<'_> {
         match step.kind {
             // Its report may show that the cluster is not new.
             StepKind::Bootstrap => all.filter(|it| !it.is_empty()).find(is_silent).map(no_answer),
-            StepKind::Elect => Some(all.clone().find(is_silent).map_or_else(
-                || all.map(Machine::describe).collect::<Vec<_>>().join(", "),
-                no_answer,
-            )),
+            StepKind::Elect => {
+                Some(all.clone().find(is_silent).map_or_else(|| self.why_leaderless(), no_answer))
+            }
             StepKind::Add => {
                 let Some(report) = &machine?.report else { return machine.map(no_answer) };
                 let is_awaited = self.entry(machine?).is_some_and(|entry| entry.name.is_empty());
@@ -182,6 +181,22 @@ impl Observed<'_> {
             },
             _ => None,
         }
+    }
+
+    fn why_leaderless(&self) -> String {
+        // A remote member with data never waits, so these are in the primary site.
+        let waits = |report: &MemberReport| report.phase == Phase::Waiting && report.has_data;
+        let waiting = self.all().filter(|it| it.report.as_ref().is_some_and(waits));
+        let waiting: Vec<_> = waiting.map(Machine::name).collect();
+        let states = self.all().map(Machine::describe).collect::<Vec<_>>().join(", ");
+        if waiting.is_empty() {
+            return format!("none of these leads: {states}");
+        }
+        format!(
+            "the remote site has not confirmed to {} that it was not promoted. If it is lost or new, \
+             and you are certain of that, run 'tripod center start --without-remote'. The members are {states}",
+            waiting.join(", ")
+        )
     }
 
     /// Returns a member of the cluster that has not caught up, if there is one.

@@ -123,7 +123,10 @@ impl Machine {
     pub fn describe(&self) -> String {
         let parts = [self.state().status, self.error.clone()];
         let parts: Vec<_> = parts.into_iter().filter(|part| !part.is_empty()).collect();
-        format!("{} ({})", self.name(), parts.join("; "))
+        match parts.is_empty() {
+            true => self.name().to_owned(),
+            false => format!("{} ({})", self.name(), parts.join("; ")),
+        }
     }
 
     pub(super) fn state(&self) -> MachineState {

@@ -102,7 +102,7 @@ fn no_member_is_taken_away_while_another_is_behind() {
     machines[2].report = None;
     assert_eq!(plan(machines.clone(), &without(THREE, &["m3"])), "Remove m3, Uninstall m3");
     machines[1].state.as_mut().unwrap().needs_restart = vec!["the binary".into()];
-    assert_eq!(plan(machines.clone(), THREE), "Restart m2, m3 () has not caught up");
+    assert_eq!(plan(machines.clone(), THREE), "Restart m2, m3 has not caught up");
     // The leader has a quorum, so one of the two only looks down.
     machines[1].report = None;
     assert!(plan(machines, THREE).ends_with("which is no quorum"));
@@ -131,7 +131,7 @@ fn member_that_has_missed_an_election_does_not_count_as_failed() {
         let report = machines[at].report.as_mut().unwrap();
         (report.name, report.peers) = (name.into(), vec![peer]);
     }
-    assert_eq!(plan(machines, &five), "Restart m2, m5 () has not caught up");
+    assert_eq!(plan(machines, &five), "Restart m2, m5 has not caught up");
 }
 
 #[test]
@@ -174,6 +174,20 @@ fn late_founder_keeps_its_id() {
     assert_eq!(plan(Phase::Waiting, false), "Add m3, Promote m3, m3 is joining: why");
     assert_eq!(plan(Phase::Waiting, true), "Add m3, Promote m3");
     assert_eq!(plan(Phase::Starting, false), "Add m3, Promote m3");
+}
+
+#[test]
+fn election_says_how_to_start_without_the_remote_site() {
+    let plan = |phase| {
+        let mut machines = running(EXAMPLE);
+        for report in machines.iter_mut().filter_map(|machine| machine.report.as_mut()) {
+            report.raft = None;
+        }
+        machines[0].report.as_mut().unwrap().phase = phase;
+        plan(machines, EXAMPLE)
+    };
+    assert!(plan(Phase::Waiting).contains("run 'tripod center start --without-remote'"));
+    assert!(plan(Phase::Starting).starts_with("Elect , none of these leads: p1, p2, "));
 }
 
 #[test]
