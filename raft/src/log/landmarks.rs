@@ -62,12 +62,15 @@ impl Landmarks {
     /// Returns whether this history lacks the entry `committed` of the `other` one, or `None` if the
     /// landmarks do not cover it.
     pub(crate) fn lack(&self, committed: LogId, other: &Self) -> Option<bool> {
-        let first_batch = |landmarks: &Self| {
-            let mut batches = landmarks.0.iter().copied().filter(|(_, key)| key.is_some());
-            batches.find(|(id, _)| id.leader_id == committed.leader_id)
-        };
-        let conflicts = self.0.iter().any(|(id, _)| are_incompatible(*id, committed))
-            || first_batch(self).zip(first_batch(other)).is_some_and(|(a, b)| a != b);
+        // With a reused term, an entry without a batch looks the same in both. Earlier ones may not.
+        let earlier = other.0.iter().filter(|(id, _)| id.leader_id <= committed.leader_id);
+        let conflicts = earlier.chain([&(committed, None)]).any(|other @ (id, key)| {
+            self.0.iter().any(|own| {
+                let are_first_batches = key.and(own.1).is_some() && own.0.leader_id == id.leader_id;
+                id.index <= committed.index && are_incompatible(own.0, *id)
+                    || are_first_batches && own != other
+            })
+        });
         let before = self.0.iter().rfind(|(id, _)| id.index <= committed.index);
         let after = self.0.iter().find(|(id, _)| id.index >= committed.index);
         let has_term = |(id, _): &(LogId, _)| id.leader_id == committed.leader_id;
@@ -131,8 +134,10 @@ mod tests {
         ) {
             // One of the two histories continues under a new leader.
             prop_assume!(tails[0][0] || tails[1][0]);
+            // A term starts with a blank entry, so that alone is no fork.
+            prop_assume!(!tails[1].starts_with(&tails[0]) || tails[0].contains(&false));
             let [lost, kept] = [0, 1].map(|side| {
-                let steps: Vec<_> = tails[side].iter().map(|starts| (*starts, true)).collect();
+                let steps: Vec<_> = tails[side].iter().map(|starts| (*starts, !starts)).collect();
                 extended(extended(Vec::new(), 9, &common), side as u64, &steps)
             });
             let (committed, last) = (lost.last().unwrap().log_id, kept.last().unwrap().log_id);
