@@ -7,8 +7,9 @@
 //! Two checks run before openraft sees a request:
 //! - the log IDs in the request must fit into one log with the last committed entry;
 //! - a new leader is asked for its entry at that index. A forgotten vote can give two leaders the
-//!   same term, and their entries then have equal IDs but different contents. If the log continues
-//!   in a later term, one of those entries is compared too, since openraft would keep and apply it.
+//!   same term, and their entries then have equal IDs but different contents. Only a batch shows
+//!   that, so the last committed batch is compared as well. If the log continues in a later term
+//!   than that batch, one of those entries is compared too, since openraft would keep and apply it.
 //!
 //! A member also stops if its own leader is gone, and another one has won the same term.
 //!
@@ -23,6 +24,7 @@
 
 use std::{
     cmp::Ordering,
+    collections::VecDeque,
     io,
     sync::{Arc, atomic::Ordering::SeqCst},
     time::Duration,
@@ -48,7 +50,7 @@ use crate::{
         wire::{self, CallReply, kind},
     },
     request::route::Route,
-    types::{BatchId, Entry, LogId, NodeId, Vote},
+    types::{BatchId, Entry, LogId, NodeId, Vote, log_id},
 };
 
 /// The kind of the leader call that returns an [`EntryAt`]. Applications use lower numbers.
@@ -60,7 +62,7 @@ const HOLD_MAX: Duration = Duration::from_millis(250);
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay between its attempts.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
-/// How many entries after the committed one are searched for a batch of a later term.
+/// How many entries before and after the committed one are searched for a batch.
 const TAIL_ENTRIES_MAX: usize = 16;
 
 /// What a log has at one index.
@@ -82,13 +84,25 @@ fn entry_at(log: &LogStore, index: u64) -> EntryAt {
     EntryAt::Found { term: entry.log_id.leader_id.term, batch: batch_id(&entry) }
 }
 
-/// Returns the index and content of the first batch after `committed` that has a later term.
-fn later_batch(log: &LogStore, committed: LogId) -> Option<(u64, EntryAt)> {
-    let is_later = |term| term > committed.leader_id.term;
-    let last = log.last_log_id().filter(|last| is_later(last.leader_id.term))?;
-    let tail = (committed.index + 1..=last.index).take(TAIL_ENTRIES_MAX);
-    tail.map(|index| (index, entry_at(log, index)))
-        .find(|(_, it)| matches!(it, EntryAt::Found { term, batch: Some(_) } if is_later(*term)))
+/// Returns the entries to compare with a leader's: `committed`, the last batch up to it, and the first
+/// batch after it that has a later term than that one.
+fn entries_to_compare(
+    committed: LogId,
+    last: Option<LogId>,
+    entry_at: impl Fn(u64) -> EntryAt,
+) -> Vec<(LogId, EntryAt)> {
+    let batch_at = |index| match entry_at(index) {
+        entry @ EntryAt::Found { term, batch: Some(_) } => Some((log_id(term, index), entry)),
+        _ => None,
+    };
+    let earlier = (0..=committed.index).rev().take(TAIL_ENTRIES_MAX).find_map(batch_at);
+    // The blank entries of two leaders of one term are equal.
+    let is_later = |id: &LogId| earlier.is_none_or(|(earlier, _)| id.leader_id > earlier.leader_id);
+    let last = last.filter(is_later);
+    let tail = (committed.index + 1..=last.map_or(0, |last| last.index)).take(TAIL_ENTRIES_MAX);
+    let later = tail.filter_map(batch_at).find(|(id, _)| is_later(id));
+    let batches = earlier.filter(|(id, _)| *id != committed).into_iter().chain(later);
+    [(committed, entry_at(committed.index))].into_iter().chain(batches).collect()
 }
 
 /// Returns whether two entries at one index have the same term, but come from different leaders.
@@ -289,10 +303,14 @@ impl PeerServer {
         committed: LogId,
         deadline: Instant,
     ) -> Option<bool> {
-        let (leader, local) = (vote.leader_id.voted_for, entry_at(&self.log, committed.index));
-        let (mut later, mut uncommitted) = (later_batch(&self.log, committed), None);
-        while Instant::now() < deadline {
-            let index = codec::encode(&uncommitted.map_or(committed.index, |(index, _)| index));
+        let leader = vote.leader_id.voted_for;
+        let (last, local) = (self.log.last_log_id(), |index| entry_at(&self.log, index));
+        let mut remaining = VecDeque::from(entries_to_compare(committed, last, local));
+        while let Some(&(compared, local)) = remaining.front() {
+            if Instant::now() >= deadline {
+                return None;
+            }
+            let index = codec::encode(&compared.index);
             let request = |id| wire::encode_frame(kind::CALL, id, &[&[CALL_ENTRY_AT], &index]);
             if self.raft.metrics().borrow_watched().current_term > vote.leader_id.term {
                 return Some(false);
@@ -311,22 +329,18 @@ impl PeerServer {
                     continue;
                 }
             };
-            let conflicts = match uncommitted {
-                None => differs(committed, local, entry),
-                Some((_, local)) => is_term_reused(local, entry),
+            let conflicts = match compared.index <= committed.index {
+                true => differs(compared, local, entry),
+                false => is_term_reused(local, entry),
             };
             if conflicts {
                 self.stop_diverged(vote, committed);
                 return Some(false);
             }
-            uncommitted = later.take();
-            if uncommitted.is_some() {
-                continue;
-            }
-            *self.agreeing_leader.lock() = Some(vote);
-            return Some(true);
+            remaining.pop_front();
         }
-        None
+        *self.agreeing_leader.lock() = Some(vote);
+        Some(true)
     }
 
     fn stop_diverged(&self, vote: Vote, committed: LogId) {
@@ -348,7 +362,6 @@ impl PeerServer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::log_id;
 
     #[test]
     fn entries_are_incompatible_exactly_if_no_log_has_both() {
@@ -361,6 +374,32 @@ mod tests {
             let expected = !logs.iter().any(|log| has(log, a) && has(log, b));
             let found = are_incompatible(log_id(a.0, a.1.into()), log_id(b.0, b.1.into()));
             assert_eq!(found, expected, "{a:?} and {b:?}");
+        }
+    }
+
+    #[test]
+    fn a_batch_of_each_doubtful_term_is_compared() {
+        // Each entry is a term, which is negative if the entry is blank.
+        let cases: [(&[i64], u64, &[u64]); 5] = [
+            (&[-1, 1, 1, 1], 1, &[1]),
+            (&[-1, 1, -2], 2, &[2, 1]),
+            (&[-1, 1, 1, -2, 2, 2], 1, &[1, 4]),
+            (&[-1, 1, -2, 2, 2], 2, &[2, 1, 3]),
+            (&[-1, 1], 0, &[0, 1]),
+        ];
+        for (log, committed, want) in cases {
+            let term = |index: u64| log[usize::try_from(index).unwrap()];
+            let id = |index| log_id(term(index).unsigned_abs(), index);
+            let entry = |index| EntryAt::Found {
+                term: term(index).unsigned_abs(),
+                batch: (term(index) > 0).then_some(BatchId {
+                    node: 1,
+                    incarnation: 1,
+                    sequence: index,
+                }),
+            };
+            let found = entries_to_compare(id(committed), Some(id(log.len() as u64 - 1)), entry);
+            assert_eq!(found.iter().map(|(id, _)| id.index).collect::<Vec<_>>(), want, "{log:?}");
         }
     }
 
