@@ -178,13 +178,14 @@ async fn step_aside_if_poorly_linked(
     let mut voters = successors(&status, SETTLING_TIME, &layout.get().preference);
     voters.retain(|id| !status.has_slow_disk(*id) && !ack_set.contains(id));
     voters.first()?;
-    let test_links = async |id| {
-        let result = node.test_links(id, ack_set, &status).await;
+    let test_links = async |id, has_unstable_link| {
+        let result = node.test_links(id, ack_set, has_unstable_link).await;
         tracing::info!(member_id = format!("{id:x}"), ?result, "writes are held up; tested links");
         result
     };
-    let test =
-        || async { test_links(status.node_id).await.filter(|it| it.time >= POOR_LINK_TIME_MIN) };
+    let test = || async {
+        test_links(status.node_id, false).await.filter(|it| it.time >= POOR_LINK_TIME_MIN)
+    };
     let first = test().await?;
     // One lost packet must not cause a handover.
     let (second, voters) = tokio::join!(test(), keeping_remote_site(node, voters));
@@ -193,11 +194,16 @@ async fn step_aside_if_poorly_linked(
         0 => 0,
         _ => traffic.bytes_per_s(node.sent_bytes(), Instant::now()),
     };
-    let own = LinkTest { time: first.time.min(second?.time), bytes_per_s };
+    let second = second?;
+    let own = LinkTest { time: first.time.min(second.time), bytes_per_s };
+    // The tests may have seen a break that came after `status`.
+    let has_unstable_link = first.bytes_per_s.min(second.bytes_per_s) == 0
+        || (status.members.iter())
+            .any(|(id, it)| it.has_unstable_link && (!it.is_learner || ack_set.contains(id)));
     'voters: for id in voters {
         let mut other = None;
         for _ in 0..SUCCESSOR_TESTS {
-            other = test_links(id).await;
+            other = test_links(id, has_unstable_link).await;
             if !node.is_leader() || node.term() != status.term {
                 return None;
             }

@@ -9,7 +9,6 @@ use super::RaftNode;
 use crate::{
     error::MemberError,
     peer::link_test::{self, Leader, LinkTest},
-    status::Status,
     types::NodeId,
 };
 
@@ -30,19 +29,16 @@ impl RaftNode {
 
     /// Has voter `id` send 128 KiB to a quorum, and to a majority of the members `also` if there are
     /// any. Another member's quorum does not include this one.
-    /// Tests that are to be compared must get the same `status`, taken before the first one.
+    /// With `has_unstable_link`, which says that this member's connections keep breaking, one recent
+    /// break fails a link of that other member.
     /// Returns `None` if too few respond within five seconds.
     pub async fn test_links(
         &self,
         id: NodeId,
         also: &[NodeId],
-        status: &Status,
+        has_unstable_link: bool,
     ) -> Option<LinkTest> {
         if id != self.inner.config.node_id {
-            let has_unstable_link = status
-                .members
-                .iter()
-                .any(|(id, it)| it.has_unstable_link && (!it.is_learner || also.contains(id)));
             let leader = Leader { id: self.inner.config.node_id, has_unstable_link };
             let request = codec::encode(&(leader, also));
             let reply = self.call_member(id, link_test::CALL_TEST, &request, link_test::TIMEOUT);
