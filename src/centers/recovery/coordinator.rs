@@ -19,10 +19,16 @@ mod switchover;
 mod tests;
 mod voters;
 
-use std::{collections::BTreeMap, fmt, path::Path, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
 
 use futures::future::join_all;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 pub use self::{
     apply::{ApplyPlan, Downtime, Machines},
@@ -49,6 +55,8 @@ use crate::{
 pub const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The largest store that `status` hashes. Larger ones are left to the periodic check.
 const HASHED_BYTES_MAX: u64 = 256 << 20;
+/// How long a leadership transfer may take to reach all members.
+const HANDOVER_TIME: Duration = Duration::from_millis(500);
 /// How long a member may be unresponsive. Its port closes briefly whenever its phase changes.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a member may take to load or fetch its data.
@@ -160,6 +168,31 @@ fn is_promoted(member: &MemberReport) -> bool {
     member.raft.as_ref().is_some_and(|raft| raft.promoted_site().is_some())
 }
 
+/// Observes all `members` at once. If they do not agree on a leader, it may be handing over, so those
+/// that have responded are observed again, half a second after the first time.
+#[doc(hidden)]
+pub async fn observe_all<'a, M, F: Future<Output = Observation>>(
+    members: &'a [M],
+    observe: impl Fn(&'a M) -> F,
+) -> Vec<Observation> {
+    let started = Instant::now();
+    let mut observed = join_all(members.iter().map(&observe)).await;
+    let leaders: BTreeSet<_> =
+        observed.iter().filter_map(|it| Some(it.report.as_ref()?.raft.as_ref()?.leader)).collect();
+    if leaders.len() > 1 || leaders.contains(&None) {
+        sleep_until(started + HANDOVER_TIME).await;
+        let mut repeats = Vec::new();
+        for (member, observed) in members.iter().zip(&mut observed) {
+            if observed.report.is_some() {
+                let observing = observe(member);
+                repeats.push(async move { *observed = observing.await });
+            }
+        }
+        join_all(repeats).await;
+    }
+    observed
+}
+
 impl Coordinator {
     /// Creates a coordinator that reaches the members of `manifest` through `members`.
     ///
@@ -230,7 +263,8 @@ impl Coordinator {
 
     /// Asks every member for its state, and returns the cluster's health, its problems and what to
     /// do next. Takes up to three seconds if a member is unreachable. Otherwise it also compares the
-    /// hashes of their data, if that is at most 256 MiB.
+    /// hashes of their data, if that is at most 256 MiB. Members that disagree about the leader are
+    /// asked a second time, since it may be handing over.
     ///
     /// This is `tripod center status`, except for the current RPO, which is in the leader's
     /// [`Client::status`](crate::Client::status).
@@ -243,8 +277,7 @@ impl Coordinator {
             }
         };
         let time = jiff::Timestamp::now();
-        let observing: Vec<_> = self.expected.iter().map(observe).collect();
-        assess(&self.observations(join_all(observing).await, time).await)
+        assess(&self.observations(observe_all(&self.expected, observe).await, time).await)
     }
 
     /// Combines the observations of `members` at `time` with their hashes and the manifest.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use futures::future::{join, join_all};
+use futures::future::join;
 use tokio::time::timeout;
 use tripod::{
     centers::{
@@ -18,6 +18,7 @@ use tripod::{
         planning::deploy,
         recovery::{
             Build, MemberReport, MembershipEntry, Phase, REPORT_TIMEOUT, RaftReport, RequestError,
+            coordinator::observe_all,
         },
     },
     config::CenterMember,
@@ -99,7 +100,7 @@ async fn observe(dir: &Path) -> anyhow::Result<Observations> {
     };
     // Reports arrive at once, whereas unreachable members take until the timeout.
     let time = jiff::Timestamp::now();
-    let observed = join_all(members.iter().map(observe)).await;
+    let observed = observe_all(&members, observe).await;
     let reports = members.iter().zip(&observed);
     let reports =
         reports.filter_map(|(member, observed)| Some((member, observed.report.as_ref()?)));
@@ -142,7 +143,7 @@ async fn observe_endpoints(endpoints: &str) -> anyhow::Result<Observations> {
         let name = if name.is_empty() { format!("{id:x}") } else { name };
         Observation { name, center, site, report: report.ok(), error, ..Observation::default() }
     };
-    let members = join_all(members.into_iter().map(observe)).await;
+    let members = observe_all(&members, |member| observe(member.clone())).await;
     let id = members.iter().find_map(|member| Some(member.report.as_ref()?.cluster_id));
     Ok(Observations {
         cluster: or_unknown(id.map(|id| format!("{id:x}"))),

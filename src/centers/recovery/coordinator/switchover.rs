@@ -1,9 +1,13 @@
 //! Moves the quorum and the leader to the other site, by ordinary membership changes.
 
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
 use super::{
     Cause, Coordinator, Goal,
     Operation::Switchover,
-    Progress, REPORT_TIMEOUT, RecoveryError, Survey,
+    POLL_INTERVAL, Progress, REPORT_TIMEOUT, RecoveryError, Survey,
     cluster::Cluster,
     failback::{compare_hashes, restore_layout},
     is_promoted,
@@ -15,6 +19,8 @@ use crate::centers::{
 
 /// An older release would ignore the primary site, so no member must be able to return to one.
 const CLUSTER_VERSION_MIN: tripod_storage::version::FormatVersion = 4;
+/// How long the checks may fail before a refusal. A leader may be handing over, or a member catching up.
+const READY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A switchover that has passed its checks and changed nothing yet.
 #[derive(Debug)]
@@ -31,7 +37,8 @@ impl Coordinator {
     /// Checks that `site` can become the primary site. `site` may also name one of its centers.
     ///
     /// # Errors
-    /// Refuses unless the manifest has two sites, and all its members serve and have caught up.
+    /// Refuses unless the manifest has two sites, and all its members serve and have caught up within
+    /// two seconds.
     pub async fn plan_switchover(&self, site: &str) -> Result<SwitchoverPlan<'_>, RecoveryError> {
         let target = self.manifest.site_of(site).filter(|_| self.reversed.is_some());
         let target = target.ok_or_else(|| {
@@ -74,8 +81,15 @@ impl<'a> SwitchoverPlan<'a> {
     }
 
     async fn check(&mut self) -> Result<(Cluster<'a>, Vec<MemberReport>), RecoveryError> {
-        let survey = self.target.survey(&|_| Some(REPORT_TIMEOUT)).await;
-        let survey = survey.map_err(|cause| Switchover.refused(cause))?;
+        let deadline = Instant::now() + READY_TIMEOUT;
+        let survey = loop {
+            let survey = self.target.survey(&|_| Some(REPORT_TIMEOUT)).await;
+            let survey = survey.map_err(|cause| Switchover.refused(cause))?;
+            if check(&survey).is_ok() || Instant::now() >= deadline {
+                break survey;
+            }
+            sleep(POLL_INTERVAL).await;
+        };
         let leader = check(&survey).map_err(|cause| Switchover.refused_after(&survey, cause))?;
         let mut entries = leader.raft.iter().flat_map(|raft| &raft.members);
         self.is_complete = entries.all(|it| it.is_learner != self.target.is_voter(&it.name))

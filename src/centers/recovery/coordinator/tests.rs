@@ -53,6 +53,8 @@ struct World {
     fault: Option<(usize, Fault)>,
     /// The member whose peer port is blocked.
     blocked: Option<String>,
+    /// How many more reports name no leader, as during a handover.
+    leaderless_reports: usize,
 }
 
 impl World {
@@ -79,7 +81,7 @@ impl World {
         };
         let is_blocked = self.blocked.as_ref() == Some(&member.name);
         let raft = self.runs(machine).then(|| RaftReport {
-            leader: self.live_leader(),
+            leader: self.live_leader().filter(|_| self.leaderless_reports == 0),
             last_log_index: last_index,
             ack_set: ack_set.clone(),
             promotions: self.promotions.clone(),
@@ -220,8 +222,10 @@ impl Members for Fake {
         member: &'a CenterMember,
         _: Duration,
     ) -> BoxFuture<'a, Result<MemberReport, RequestError>> {
-        let world = self.world.lock();
-        std::future::ready(world.find(member).map(|at| world.report(&world.machines[at]))).boxed()
+        let mut world = self.world.lock();
+        let report = world.find(member).map(|at| world.report(&world.machines[at]));
+        world.leaderless_reports = world.leaderless_reports.saturating_sub(1);
+        std::future::ready(report).boxed()
     }
 
     fn act<'a>(
@@ -434,4 +438,18 @@ async fn old_plan_is_checked_again() {
     // Spawned, to show that an application can run all of these on a multi-threaded runtime.
     let error = tokio::spawn(run).await.unwrap().unwrap_err();
     assert!(error.is_refusal() && matches!(error.reason(), Cause::HasLeader(_)), "{error}");
+}
+
+#[tokio::test]
+async fn status_and_switchover_wait_for_a_handover_but_not_forever() {
+    // These members report no cluster version, which is checked after the leader.
+    for (reports, leader, refusal) in [(7, Some("p1"), "upgrade"), (usize::MAX, None, "no leader")]
+    {
+        let (fake, coordinator) = Fake::start();
+        fake.world.lock().leaderless_reports = reports;
+        assert_eq!(coordinator.status().await.leader.as_deref(), leader);
+        fake.world.lock().leaderless_reports = reports;
+        let error = coordinator.plan_switchover("remote").await.unwrap_err().to_string();
+        assert!(error.contains(refusal), "{error}");
+    }
 }
