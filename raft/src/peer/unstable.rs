@@ -1,5 +1,5 @@
 //! Makes a leader step aside if the connections on its links keep breaking, or if they are too slow
-//! for a transfer.
+//! for a transfer or for its lease.
 //!
 //! Such a link carries enough heartbeats to prevent an election, but no large entry. A leadership
 //! transfer cannot help, because its target must have the whole log. The leader falls silent instead,
@@ -20,20 +20,24 @@ use crate::{
 const SILENT_ELECTION_TIMEOUTS: u32 = 5;
 /// A commit is slow if it takes this long, and twice as long as a probe of a quorum.
 const SLOW_COMMIT_MIN: Duration = Duration::from_millis(100);
-/// A voter is stuck if it lacks entries and has received none in this many samples.
+/// A voter is stuck if it lacks entries and has received none in this many samples, and a leader if
+/// all responses were late for as long.
 const STUCK_SAMPLES_MIN: u32 = 4;
 
 /// Silences this member whenever it leads, has unstable links to enough voters to elect another, and
-/// they hold up its commits, its heartbeats or one of those voters, and whenever it has abandoned its term.
+/// they hold up its commits, its heartbeats or one of those voters. Does the same if their responses keep
+/// coming too late to count, and whenever it has abandoned its term.
 /// Also samples whether its writes are held up. Runs until dropped.
 pub(crate) async fn step_aside(raft: Raft, network: Network, election_timeout: Duration) {
     let (counters, node_id) = (&network.dialer().counters, network.dialer().node_id);
     let (interval, silence) = (election_timeout / 2, SILENT_ELECTION_TIMEOUTS * election_timeout);
     let (mut last_index, mut behind) = (None, BTreeMap::<_, u32>::new());
+    let mut late_samples = 0;
     let mut must_step_aside = |metrics: &RaftMetrics<TypeConfig>| {
         let previous_index = std::mem::replace(&mut last_index, metrics.last_log_index);
         let longest_commit = std::mem::take(&mut *counters.longest_commit.lock());
-        let were_behind = std::mem::take(&mut behind);
+        let (were_behind, was_late) =
+            (std::mem::take(&mut behind), std::mem::take(&mut late_samples));
         if metrics.current_leader != Some(node_id) {
             counters.held_up.clear();
             return false;
@@ -67,7 +71,17 @@ pub(crate) async fn step_aside(raft: Raft, network: Network, election_timeout: D
         // A break loses the writes that are being forwarded, which the leader does not see.
         let loses_writes = !longest_commit.is_zero() && 2 * unstable >= voters.len();
         counters.held_up.record(is_held_up || is_slow || loses_writes);
+        // Its heartbeats still arrive, so the voters hold no election, but it accepts no writes.
+        let late = voters.iter().filter(|id| {
+            let late_at = *counters.peers.get(**id).late_heartbeat_at.lock();
+            late_at.is_some_and(|at| at.elapsed() < 2 * election_timeout)
+        });
+        if counters.since_quorum(metrics) > 2 * election_timeout && 2 * late.count() > voters.len()
+        {
+            late_samples = was_late + 1;
+        }
         counters.abandoned_term.swap(0, Ordering::Relaxed) == metrics.current_term
+            || late_samples >= STUCK_SAMPLES_MIN
             || (is_held_up || has_stuck_voter) && 2 * unstable > voters.len()
     };
     loop {

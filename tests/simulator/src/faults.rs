@@ -238,11 +238,27 @@ impl Fault {
             scenario().names(from),
             scenario().names(to)
         ));
-        for (index, (from, to)) in directions.into_iter().enumerate() {
-            let fault = LinkFault { from, to, kind, effect: self.kind.effect(), free_at: 0 };
-            os::with(|kernel| kernel.net.faults.insert((self.id, index), fault));
-        }
-        end.await;
+        let set = |kind| {
+            for (index, &(from, to)) in directions.iter().enumerate() {
+                let fault = LinkFault { from, to, kind, effect: self.kind.effect(), free_at: 0 };
+                os::with(|kernel| kernel.net.faults.insert((self.id, index), fault));
+            }
+        };
+        let begin = async {
+            // Half of the long delays build up, and leave no gap that would cause an election.
+            if let LinkFaultKind::Delay(time, jitter) = kind
+                && time > 300 * MILLISECOND
+                && time % 4 >= 2
+            {
+                for step in 1..8 {
+                    set(LinkFaultKind::Delay(time * step / 8, jitter));
+                    os::sleep(250 * MILLISECOND).await;
+                }
+            }
+            set(kind);
+            std::future::pending::<()>().await;
+        };
+        futures::future::select(std::pin::pin!(begin), std::pin::pin!(end)).await;
         os::with(|kernel| kernel.net.faults.retain(|(id, _), _| *id != self.id));
         self.ended();
     }
