@@ -283,7 +283,9 @@ fn diverged(view: &View<'_>) -> Vec<String> {
     let position = |raft: Option<&RaftReport>| {
         raft.filter(|raft| raft.store_bytes.is_some()).map(|it| (it.applied_index, it.revision))
     };
-    let leader = position(view.raft().filter(|_| view.leader.is_some()));
+    // The others are not to blame for differing from a leader that has diverged itself.
+    let is_sound = view.reference.is_some_and(|it| !ids.contains(&it.member_id));
+    let leader = position(view.raft().filter(|_| view.leader.is_some() && is_sound));
     let differs = |report: &&MemberReport| {
         position(report.raft.as_ref()).zip(leader).is_some_and(|(a, b)| a.0 == b.0 && a.1 != b.1)
     };

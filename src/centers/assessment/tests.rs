@@ -415,6 +415,10 @@ fn names_the_member_whose_data_differs() {
         let problems = check(&observations, Health::Degraded, ALL_UP, command).problems;
         assert_eq!(problems[0].message, "The data differs from that of other members: d1.");
     }
+    let hashes = (1..=7).map(|id| (id, u32::from(id == 1))).collect();
+    let leader = Observations { hashes, ..sized().raft("p1", |raft| raft.revision += 1) };
+    let problems = assess(&leader).problems;
+    assert_eq!(problems[0].message, "The data differs from that of other members: p1.");
     let behind = sized().raft("d1", |raft| (raft.applied_index, raft.revision) = (99, -1));
     check(&behind, Health::Healthy, ALL_UP, "");
 }

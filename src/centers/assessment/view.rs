@@ -14,7 +14,7 @@ pub(super) struct View<'a> {
     /// The ID of that epoch's cluster, if one of its members is reachable.
     cluster_id: Option<u64>,
     /// The most authoritative report of that cluster: the leader's, if it is reachable.
-    reference: Option<&'a MemberReport>,
+    pub(super) reference: Option<&'a MemberReport>,
     /// The leader's name.
     pub(super) leader: Option<String>,
     /// In the order of the observations.
