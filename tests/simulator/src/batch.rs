@@ -15,11 +15,12 @@ use parking_lot::Mutex;
 
 use crate::{director, faults, os};
 
-const USAGE: &str = "usage: scripts/simulate.sh FIRST COUNT [--log] [--stop] [--stats] [--jobs=N]
-  --log     print the members' logs and every step
-  --stop    stop at the first violation
-  --stats   print the totals of operations and faults
-  --jobs=N  run N seeds at once; by default, one per core";
+const USAGE: &str = "usage: scripts/simulate.sh FIRST COUNT [OPTION]...
+  --log        print the members' logs and every step
+  --stop       stop at the first violation
+  --stats      print the totals of operations and faults
+  --jobs=N     run N seeds at once; by default, one per core
+  --variant=N  keep each scenario, but change the delays and the order of threads";
 /// Selects bugs in `planted.patch`. It has no effect on an unpatched tree.
 const PLANTED_BUG: &str = "PLANTED_BUG";
 /// A batch of this many seeds fails unless every kind of fault has taken effect.
@@ -41,15 +42,19 @@ pub(crate) fn main(arguments: &[String]) -> ExitCode {
     let mut flags = BTreeSet::from_iter(flags);
     let numbers: Option<Vec<u64>> =
         numbers.iter().map(|number| number.replace('_', "").parse().ok()).collect();
-    let jobs = flags.iter().copied().find(|flag| flag.starts_with("--jobs="));
-    let jobs = jobs.and_then(|flag| flag[7..].parse().ok().filter(|_| flags.remove(flag)));
+    let [jobs, variant] = ["--jobs=", "--variant="].map(|name| {
+        let flag = flags.iter().copied().find(|flag| flag.starts_with(name))?;
+        flag[name.len()..].parse::<u16>().ok().filter(|_| flags.remove(flag))
+    });
+    let variant = variant.unwrap_or(0);
     let [is_child, logs, stops, has_stats] =
         ["--run", "--log", "--stop", "--stats"].map(|flag| flags.remove(flag));
     match numbers.as_deref() {
-        Some(&[seed]) if is_child && flags.is_empty() => director::run(seed, logs),
+        Some(&[seed]) if is_child && flags.is_empty() => director::run(seed, variant, logs),
         Some(&[first, count @ (1..)]) if flags.is_empty() && first.checked_add(count).is_some() => {
             let cores = std::thread::available_parallelism().map_or(1, usize::from);
-            let totals = run_all(first, count, jobs.unwrap_or(cores).max(1), logs, stops);
+            let jobs = jobs.map_or(cores, usize::from).max(1);
+            let totals = run_all(first, count, jobs, stops, |seed| run_one(seed, variant, logs));
             let are_in =
                 |seeds: std::ops::Range<u64>| seeds.start <= first && first + count <= seeds.end;
             let effects = match are_in(director::LINK_SEEDS) {
@@ -76,7 +81,13 @@ pub(crate) fn main(arguments: &[String]) -> ExitCode {
     }
 }
 
-fn run_all(first: u64, count: u64, jobs: usize, logs: bool, stops: bool) -> Totals {
+fn run_all(
+    first: u64,
+    count: u64,
+    jobs: usize,
+    stops: bool,
+    run: impl Fn(u64) -> (bool, String) + Sync,
+) -> Totals {
     let (next, is_stopped) = (AtomicU64::new(0), AtomicBool::new(false));
     let totals = Mutex::new(Totals::default());
     let work = || {
@@ -85,7 +96,7 @@ fn run_all(first: u64, count: u64, jobs: usize, logs: bool, stops: bool) -> Tota
             && let offset = next.fetch_add(1, Ordering::Relaxed)
             && offset < count
         {
-            let (has_passed, output) = run_one(first + offset, logs);
+            let (has_passed, output) = run(first + offset);
             is_stopped.fetch_or(stops && !has_passed, Ordering::Relaxed);
             let totals = &mut *totals.lock();
             totals.violations += u64::from(!has_passed);
@@ -116,11 +127,12 @@ fn print(line: impl std::fmt::Display) {
 }
 
 /// Returns whether the seed has passed, and its output.
-fn run_one(seed: u64, logs: bool) -> (bool, String) {
+fn run_one(seed: u64, variant: u16, logs: bool) -> (bool, String) {
+    let variant = (variant != 0).then(|| format!("--variant={variant}"));
     // This path still works if the executable is rebuilt during a batch.
     let mut command = Command::new("/proc/self/exe");
     command.env_clear().args(["--run", &seed.to_string()]).args(logs.then_some("--log"));
-    command.envs(std::env::vars_os().filter(|(name, _)| name == PLANTED_BUG));
+    command.args(&variant).envs(std::env::vars_os().filter(|(name, _)| name == PLANTED_BUG));
     let (running, ended) = mpsc::channel::<()>();
     std::thread::spawn(move || {
         while ended.recv_timeout(Duration::from_secs(120)) == Err(RecvTimeoutError::Timeout) {
@@ -134,7 +146,8 @@ fn run_one(seed: u64, logs: bool) -> (bool, String) {
         text += &format!("seed {seed} violation: crash: {}\n", output.status);
     }
     if !output.status.success() {
-        text += &format!("  replay: scripts/simulate.sh {seed} 1 --log\n");
+        let variant = variant.map(|flag| format!(" {flag}")).unwrap_or_default();
+        text += &format!("  replay: scripts/simulate.sh {seed} 1 --log{variant}\n");
     }
     (output.status.success(), text)
 }

@@ -63,7 +63,7 @@ pub(crate) const UNTIL_END: Time = 1_000 * SECOND;
 const RUN_TIME_MAX: Duration = Duration::from_secs(1_800);
 
 /// Simulates `seed`, and exits the process with the result.
-pub(crate) fn run(seed: u64, logs: bool) -> ExitCode {
+pub(crate) fn run(seed: u64, variant: u16, logs: bool) -> ExitCode {
     let mut random = Random::new(seed).fork();
     let is_planned = PLANNED.contains(&seed) || REPAIR_SEEDS.contains(&seed);
     let mut draw = || Scenario::new(STORMS.contains(&seed), is_planned, &mut random);
@@ -77,6 +77,9 @@ pub(crate) fn run(seed: u64, logs: bool) -> ExitCode {
     world::create(seed, logs, drawn);
     world::catch_panics();
     let mut kernel = scenario().kernel(&mut random);
+    for _ in 0..variant {
+        kernel.random = kernel.random.fork();
+    }
     kernel.spawn(scenario().operator(), move || {
         os::block_on(async {
             let _ = tokio::time::timeout(RUN_TIME_MAX, Box::pin(direct(seed, random))).await;

@@ -165,7 +165,7 @@ pub(crate) struct Kernel {
     pub(crate) calls: u64,
     /// The chance that a thread loses the CPU after it has woken another.
     pub(crate) preemption_percent: usize,
-    random: Random,
+    pub(crate) random: Random,
     events: BTreeMap<(Time, u64), Event>,
     next_event: u64,
     processes: Vec<Process>,
