@@ -5,9 +5,10 @@
 use std::process::Command;
 
 /// Returns the output of a seed, which must pass.
-fn simulate(seed: u64) -> String {
+fn simulate(seed: u64, variant: u16) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tripod-simulator"));
-    let output = command.args([&seed.to_string(), "1"]).output().unwrap();
+    let output =
+        command.args([&seed.to_string(), "1", &format!("--variant={variant}")]).output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success() && text.ends_with("1 seeds, 0 violations\n"), "{text}");
     text
@@ -15,10 +16,12 @@ fn simulate(seed: u64) -> String {
 
 #[test]
 fn seed_gives_the_same_trace_in_another_process() {
-    let trace = |seed| simulate(seed).split_whitespace().nth(3).unwrap().to_owned();
-    let first = trace(1);
-    assert_eq!(first, trace(1));
-    assert_ne!(first, trace(4));
+    let trace =
+        |seed, variant| simulate(seed, variant).split_whitespace().nth(3).unwrap().to_owned();
+    let first = trace(1, 0);
+    assert_eq!(first, trace(1, 0));
+    assert_ne!(first, trace(4, 0));
+    assert_ne!(first, trace(1, 1));
 }
 
 /// Seeds that have found a fault, or that find it again when `planted.patch` puts it back.
@@ -26,7 +29,7 @@ macro_rules! regressions {
     ($($name:ident = $seed:literal,)*) => {$(
         #[test]
         fn $name() {
-            simulate($seed);
+            simulate($seed, 0);
         }
     )*};
 }
@@ -117,6 +120,13 @@ regressions! {
     interrupted_demotion_is_completed = 1_005_600_038,
     apply_waits_for_a_late_founder = 1_005_600_032,
     promotion_that_cannot_be_abandoned_is_forced = 1_900_839,
+    promotion_beside_rejoining_members_is_forced = 1_920_055,
+    apply_says_that_the_primary_site_waits = 1_005_620_049,
+    snapshot_is_compared_before_a_blank_entry_of_a_reused_term = 1_950_019,
+    apply_announces_that_writes_wait_before_they_fall_back = 1_005_640_354,
+    successor_is_tested_like_a_leader_whose_link_has_just_broken = 1_010_590_044,
+    switchover_waits_for_a_handover = 1_005_660_118,
+    status_waits_for_a_handover = 1_011_580_394,
     member_that_stops_slowly_after_a_disk_error_is_restarted = 218,
     one_failed_read_of_the_scrub_raises_no_alarm = 1_000_700_152,
     apply_finds_a_leader_that_no_installed_file_names = 1_005_510_045,
@@ -125,12 +135,12 @@ regressions! {
 
 #[test]
 fn apply_waits_for_a_member_that_is_cut_off() {
-    simulate(1_005_000_013);
+    simulate(1_005_000_013, 0);
 }
 
 #[test]
 fn site_is_promoted_during_a_switchover() {
-    simulate(1_005_000_032);
+    simulate(1_005_000_032, 0);
 }
 
 #[test]
@@ -140,4 +150,12 @@ fn planted_bugs_still_apply() {
     patch.args(["--dry-run", "--fuzz=0", "--strip=1", "--input=tests/simulator/planted.patch"]);
     let output = patch.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+}
+
+/// The delay builds up. In about a third of the timings, the followers hold no election by themselves.
+#[test]
+fn leader_whose_responses_are_all_late_steps_aside() {
+    for variant in 1..=8 {
+        simulate(108, variant);
+    }
 }
