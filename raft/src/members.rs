@@ -41,7 +41,7 @@ use crate::{
         shared_state::SharedState,
         sole_voter::SoleVoter,
     },
-    types::{Membership, NodeId, Peer, StoredMembership, TypeConfig, voters},
+    types::{Membership, NodeId, Peer, StoredMembership, TypeConfig, added_members, voters},
 };
 
 /// Maximum number of queued changes.
@@ -187,8 +187,12 @@ impl Worker {
         if id == 0 || membership.get_node(&id).is_some() {
             return Err(MemberError::IdExists);
         }
-        if has_url(membership.nodes(), None, &peer.peer_urls) {
+        if has_url(added_members(&self.raft.metrics().borrow_watched()), None, &peer.peer_urls) {
             return Err(MemberError::PeerUrlExists);
+        }
+        // An earlier attempt may still commit, or be discarded.
+        if has_url(membership.nodes(), None, &peer.peer_urls) {
+            return Err(MemberError::InProgress);
         }
         check_size(membership, &peer)?;
         let is_learner = !peer.promote;

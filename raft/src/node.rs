@@ -50,7 +50,7 @@ use crate::{
         submitter::Submitter,
     },
     status::{MemberStatus, Metrics, Status},
-    types::{NodeId, Peer, voters},
+    types::{NodeId, Peer, added_members, voters},
 };
 
 /// One member of the cluster. Clones share it.
@@ -311,7 +311,7 @@ impl RaftNode {
             committed_index: metrics.local_committed.index().unwrap_or(0),
             applied_term: metrics.last_applied.map_or(0, |id| id.leader_id.term),
             applied_index: self.inner.shared.applied_index().unwrap_or(0),
-            members: membership.nodes().map(member).collect(),
+            members: added_members(&metrics).map(member).collect(),
             log_bytes: self.inner.log.size_bytes(),
         }
     }
@@ -447,7 +447,7 @@ impl RaftNode {
     /// # Errors
     /// See [`MemberError`].
     pub async fn add_learner(&self, id: NodeId, peer: Peer) -> Result<(), MemberError> {
-        self.change(Change::AddLearner(id, peer)).await
+        self.add(id, Change::AddLearner(id, peer)).await
     }
 
     /// Adds a member that votes as soon as it has caught up; until then it is a learner, so that
@@ -456,7 +456,7 @@ impl RaftNode {
     /// # Errors
     /// See [`MemberError`].
     pub async fn add_voter(&self, id: NodeId, peer: Peer) -> Result<(), MemberError> {
-        self.change(Change::AddVoter(id, peer)).await
+        self.add(id, Change::AddVoter(id, peer)).await
     }
 
     /// Promotes a caught-up learner to a voter.

@@ -30,7 +30,7 @@ pub struct Status {
     pub applied_index: u64,
     /// The term of the last applied entry, or 0 if there is none.
     pub applied_term: u64,
-    /// The effective membership.
+    /// The effective membership, without a new member whose addition is not known to be committed.
     pub members: BTreeMap<NodeId, MemberStatus>,
     /// Bytes of the write-ahead log on disk.
     pub log_bytes: u64,

@@ -88,6 +88,18 @@ pub(crate) fn voters(membership: &Membership) -> BTreeSet<NodeId> {
     membership.voter_ids().collect()
 }
 
+/// Returns the effective members, without one whose addition is not known to be committed. The next
+/// leader may discard that, so no process must start with its ID. Founders need no commit.
+pub(crate) fn added_members(
+    metrics: &openraft::RaftMetrics<TypeConfig>,
+) -> impl Iterator<Item = (&NodeId, &Peer)> {
+    let committed = metrics.committed_membership_config.membership();
+    let is_first = committed.nodes().next().is_none();
+    let members = metrics.membership_config.nodes();
+    members
+        .filter(move |(id, _)| is_first || **id == metrics.id || committed.get_node(id).is_some())
+}
+
 /// Identifies a batch, so that the proposing member can find its callers at apply time.
 ///
 /// `incarnation` is random for each start, so entries replayed after a restart match no caller.

@@ -160,6 +160,26 @@ async fn non_member_can_fetch_cluster_info() {
 }
 
 #[tokio::test]
+async fn new_member_is_listed_once_its_addition_is_committed() {
+    let cluster = Cluster::new(3, 7).await;
+    let leader = cluster.leader().await;
+    let others: Vec<_> = (1..=3).filter(|id| *id != leader).collect();
+    let (node, follower) = (cluster.node(leader), cluster.node(others[0]));
+    follower.add_learner(8, TestNetwork::peer(8)).await.unwrap();
+    assert!(members(&follower).contains_key(&8));
+
+    cluster.network.partition(&[leader], &others);
+    let index = node.status().last_log_index;
+    assert!(node.add_learner(9, TestNetwork::peer(9)).await.is_err());
+    assert!(node.status().last_log_index > index, "the leader has logged the addition");
+    let urls = TestNetwork::peer(leader).peer_urls;
+    let info = ClusterInfo::fetch(&*cluster.network.transport(100), &urls).await.unwrap();
+    assert_eq!(info.members.into_keys().collect::<Vec<_>>(), [1, 2, 3, 8]);
+    assert_eq!(members(&node).into_keys().collect::<Vec<_>>(), [1, 2, 3, 8]);
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
 async fn force_new_cluster_keeps_all_data() {
     let mut cluster = Cluster::new(3, 8).await;
     let leader = cluster.leader().await;

@@ -165,10 +165,13 @@ pub(super) async fn first_start(
         return Ok(Some(join(config, transport, &dependencies.state).await?));
     }
     let (cluster_id, member_id) = identity::initial_ids(config);
-    for info in query_peers(config, transport).await.infos {
+    let mut infos = query_peers(config, transport).await.infos;
+    // A follower may not know yet that the addition of this member is committed.
+    let (urls, addresses) = (&config.initial_advertise_peer_urls, Addresses::default());
+    infos.sort_by_key(|info| find_member_id(urls, info, &addresses).is_none());
+    for info in infos {
         if dependencies.join == Join::IfAdded {
-            match match_member(&config.name, &config.initial_cluster, &info, &Addresses::default())
-            {
+            match match_member(&config.name, &config.initial_cluster, &info, &addresses) {
                 Ok(joined) if joined != (Joined { cluster_id, member_id }) => {
                     return Ok(Some(joined));
                 }

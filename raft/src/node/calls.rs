@@ -18,7 +18,7 @@ use crate::{
         wire::{self, CallReply, kind},
     },
     request::route::{Route, until_leader_changes},
-    types::NodeId,
+    types::{NodeId, added_members},
 };
 
 /// Delay before a leader call is retried.
@@ -127,6 +127,21 @@ impl RaftNode {
             }
             _ => None,
         }
+    }
+
+    /// Applies the `change` that adds `id`, and waits until [`RaftNode::status`] shows the result here.
+    pub(super) async fn add(&self, id: NodeId, change: Change) -> Result<(), MemberError> {
+        self.change(change).await?;
+        let mut metrics = self.inner.raft.metrics();
+        let is_listed = |metrics: &_| added_members(metrics).any(|(added, _)| *added == id);
+        let shown = async {
+            while !is_listed(&metrics.borrow_watched()) && !self.was_removed(id) {
+                metrics.changed().await.map_err(|_| MemberError::Stopped)?;
+            }
+            Ok(())
+        };
+        let timeout = self.inner.config.request_timeout();
+        tokio::time::timeout(timeout, shown).await.unwrap_or(Err(MemberError::Timeout))
     }
 
     /// Applies a change locally or forwards it to the leader. Retries until the request timeout

@@ -38,7 +38,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 pub struct ClusterInfo {
     /// The cluster ID.
     pub cluster_id: u64,
-    /// The current members.
+    /// The current members, without those whose addition is not known to be committed.
     pub members: BTreeMap<NodeId, ClusterMember>,
     /// IDs of removed members.
     pub removed: BTreeSet<NodeId>,

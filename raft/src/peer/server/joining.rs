@@ -14,7 +14,7 @@ use crate::{
         wire::kind,
     },
     request::{responses::Dest, route::Route},
-    types::{NodeId, Peer, voters},
+    types::{NodeId, Peer, added_members, voters},
 };
 
 impl PeerServer {
@@ -72,8 +72,8 @@ impl PeerServer {
 
     fn info(&self) -> ClusterInfo {
         let metrics = self.raft.metrics();
-        let membership = metrics.borrow_watched().membership_config.clone();
-        let membership = membership.membership();
+        let metrics = metrics.borrow_watched().clone();
+        let membership = metrics.membership_config.membership();
         let voters = voters(membership);
         let state = self.state.read();
         let member = |(id, peer): (&NodeId, &Peer)| {
@@ -88,7 +88,7 @@ impl PeerServer {
         // A new member replays the memberships of the past until it reaches its own addition. It must
         // not offer their unused IDs to a joining member.
         let is_listed = membership.get_node(&self.node_id).is_some();
-        let members = membership.nodes().map(member);
+        let members = added_members(&metrics).map(member);
         ClusterInfo {
             cluster_id: self.cluster_id,
             members: members.filter(|(_, it)| is_listed || !it.name.is_empty()).collect(),
