@@ -40,6 +40,8 @@ pub(crate) const EFFECTS: [&str; 7] = [
     "applies beside a cut-off member",
     "switchovers that outlasted a fault",
 ];
+/// The figure that counts how often a leader has begun to add a learner.
+pub(crate) const ADDITIONS: &str = "additions begun";
 /// The longest time without a successful write during an undisturbed command.
 const PAUSE_MAX: Time = 3 * SECOND;
 const COMMAND_TIME_MAX: Time = 150 * SECOND;
@@ -284,7 +286,15 @@ async fn converge(text: &str, is_healthy: bool, random: &mut Random) -> bool {
                 run_killed(command, 6, &mut own).await;
             }
         };
-        tokio::join!(attempts, disturb(&mut faults, random));
+        let disturbance = async {
+            // A draw from `random` would change the scenarios of the regression seeds.
+            let mut own = Random::new(os::now()).fork();
+            if own.chance(50) {
+                interrupt_addition(text, &mut faults, &mut own).await;
+            }
+            disturb(&mut faults, random).await;
+        };
+        tokio::join!(attempts, disturbance);
         faults.end().await;
         os::sleep(5 * SECOND).await;
         // After a cold start, the primary site waits for its only remote member, if that is lost or new.
@@ -319,6 +329,29 @@ async fn converge(text: &str, is_healthy: bool, random: &mut Random) -> bool {
         uninstall(id);
     }
     is_undisturbed
+}
+
+/// Cuts the leader off together with the new members of `text`, just before it logs their addition.
+async fn interrupt_addition(text: &str, faults: &mut Faults, random: &mut Random) {
+    let is_listed = |id: &MachineId| text.contains(&format!("{},", scenario().hosts[*id].address));
+    let new = each(member::select(|it| it.installed.is_none())).filter(is_listed);
+    let (new, deadline) = (new.fold(0, |all: Machines, id| all | 1 << id), os::now() + 5 * SECOND);
+    let additions = || world::with(|world| world.figures.get(ADDITIONS).copied());
+    let before = additions();
+    while additions() == before {
+        if new == 0 || os::now() >= deadline {
+            return;
+        }
+        os::sleep(5 * MILLISECOND).await;
+    }
+    // The leader waits half a second for a silent voter, and then trusts the earlier responses of the others.
+    let leader = member::select(|it| it.is_leader);
+    let others: Vec<_> = each(scenario().all_members() & !leader & !new).collect();
+    if !others.is_empty() {
+        faults.start(Kind::Pause, 1 << random.pick(&others), SECOND, random.fork());
+    }
+    os::sleep(300 * MILLISECOND).await;
+    faults.start(Kind::Partition, leader | new, 4 * SECOND, random.fork());
 }
 
 pub(crate) async fn disturb(faults: &mut Faults, random: &mut Random) {

@@ -194,6 +194,7 @@ impl tracing::Subscriber for Log {
             (" fatal error, stopping member error=log segment", crate::self_repair::EFFECTS[7]),
             (" writes are held up; tested links", LINK_TESTS),
             (" the data directory is ", crate::self_repair::EFFECTS[5]),
+            (" membership change change=AddLearner", crate::planned::ADDITIONS),
             (" links to ", "handovers after a link test"),
             (" cannot check that the snapshot", "snapshots not compared"),
         ] {
