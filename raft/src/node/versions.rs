@@ -1,9 +1,10 @@
 //! The format versions of the members, and raising the cluster version.
 
+use openraft::async_runtime::WatchReceiver as _;
 use tripod_storage::{command::Command, version::FormatVersion};
 
 use super::RaftNode;
-use crate::{error::ProposeError, status::MemberStatus, types::NodeId};
+use crate::{error::ProposeError, types::NodeId};
 
 impl RaftNode {
     /// Returns the cluster version that this member has applied.
@@ -28,13 +29,16 @@ impl RaftNode {
     pub async fn raise_cluster_version(&self) -> Result<(), ProposeError> {
         let status = self.status();
         let timeout = self.inner.config.election_timeout();
-        let version = |(id, member): (&NodeId, &MemberStatus)| {
+        // The status may lack a member that runs, until a new leader knows that it was added.
+        let membership = self.inner.raft.metrics().borrow_watched().membership_config.clone();
+        let version = |(id, _): (&NodeId, _)| {
+            let member = status.members.get(id)?;
             // A member that is down may come back with an older build.
             let is_up = member.since_last_ack.is_some_and(|ago| ago < timeout);
             self.member_version(*id).filter(|_| is_up || *id == status.node_id)
         };
         // `None` is the minimum of any set that contains it.
-        let common = status.members.iter().map(version).min().flatten();
+        let common = membership.nodes().map(version).min().flatten();
         let is_leader = status.leader == Some(status.node_id);
         if let Some(version) = common.filter(|common| is_leader && *common > self.cluster_version())
         {
