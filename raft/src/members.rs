@@ -184,14 +184,16 @@ impl Worker {
         if self.shared.is_removed(id) {
             return Err(MemberError::NotFound);
         }
-        if id == 0 || membership.get_node(&id).is_some() {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        if id == 0 || added_members(&metrics).any(|(added, _)| *added == id) {
             return Err(MemberError::IdExists);
         }
-        if has_url(added_members(&self.raft.metrics().borrow_watched()), None, &peer.peer_urls) {
+        if has_url(added_members(&metrics), None, &peer.peer_urls) {
             return Err(MemberError::PeerUrlExists);
         }
         // An earlier attempt may still commit, or be discarded.
-        if has_url(membership.nodes(), None, &peer.peer_urls) {
+        if membership.get_node(&id).is_some() || has_url(membership.nodes(), None, &peer.peer_urls)
+        {
             return Err(MemberError::InProgress);
         }
         check_size(membership, &peer)?;
