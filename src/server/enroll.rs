@@ -79,8 +79,17 @@ async fn add(
 ) -> Result<(Joined, bool), RequestError> {
     let list = ("/v3/cluster/member/list", json!({ "linearizable": true }));
     let add = ("/v3/cluster/member/add", json!({ "peerURLs": peer_urls }));
-    for (path, body) in [list, add] {
-        let Membership { header, members } = client.post(path, &body, REQUEST_TIMEOUT).await?;
+    let mut failure =
+        RequestError::Unreachable("the response does not list this member".to_owned());
+    // The addition is rejected if an earlier attempt commits after the first list.
+    for (path, body) in [&list, &add, &list] {
+        let Membership { header, members } = match client.post(path, body, REQUEST_TIMEOUT).await {
+            Err(error @ RequestError::Rejected { .. }) if *path == add.0 => {
+                failure = error;
+                continue;
+            }
+            result => result?,
+        };
         let is_local = |it: &&Listed| it.peer_urls.iter().any(|url| peer_urls.contains(&&**url));
         if let Some(member) = members.iter().find(is_local)
             && let (Ok(cluster_id), Ok(member_id)) = (header.cluster_id.parse(), member.id.parse())
@@ -88,5 +97,45 @@ async fn add(
             return Ok((Joined { cluster_id, member_id }, !member.name.is_empty()));
         }
     }
-    Err(RequestError::Unreachable("the response does not list this member".to_owned()))
+    Err(failure)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpListener,
+    };
+
+    use super::*;
+
+    /// Runs [`add`] against a server that sends these statuses and bodies in turn.
+    async fn add_with(responses: [(u16, &str); 3]) -> Result<(Joined, bool), RequestError> {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let mut client = RecoveryClient::new(url.parse().unwrap(), None);
+        let serve = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            for (status, body) in responses {
+                while stream.read_u8().await.unwrap() != b'}' {}
+                let head = format!("HTTP/1.1 {status} X\r\ncontent-length: {}", body.len());
+                stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).await.unwrap();
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            result = add(&mut client, &["http://new:2380"]) => result,
+            result = serve => result,
+        }
+    }
+
+    #[tokio::test]
+    async fn rejected_addition_succeeds_only_if_an_earlier_one_has_committed() {
+        let without = (200, r#"{"header":{"cluster_id":"7"},"members":[]}"#);
+        let with = r#"{"header":{"cluster_id":"7"},"members":[{"ID":"9","peerURLs":["http://new:2380"]}]}"#;
+        let joined = add_with([without, (400, "{}"), (200, with)]).await.unwrap();
+        assert_eq!(joined, (Joined { cluster_id: 7, member_id: 9 }, false));
+        let error = add_with([without, (403, "{}"), without]).await.unwrap_err();
+        assert!(matches!(error, RequestError::Rejected { status: 403, .. }), "{error}");
+    }
 }
