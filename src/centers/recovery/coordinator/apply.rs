@@ -26,7 +26,7 @@ const BLOCKED_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How often one step is taken, if it keeps returning to the plan.
 const REPEATS_MAX: usize = 3;
-/// How long a plan waits for an election in a running cluster.
+/// How long a plan, or a step that takes a member away, waits for an election in a running cluster.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Access to the machines of a deployment. Errors are sentences for the operator.
@@ -181,21 +181,29 @@ impl Coordinator {
         }
         let (mut taken, mut progressed, mut reported) =
             (Vec::new(), Instant::now(), Instant::now());
-        let mut loading_at = progressed;
+        let (mut loading_at, mut leaderless_since) = (progressed, None);
         let mut preparations_left = REPEATS_MAX * self.expected.len();
         loop {
             let observed = self.observe(machines, &plan.former, &plan.abandoned).await;
+            leaderless_since =
+                observed.leader().is_none().then(|| leaderless_since.unwrap_or_else(Instant::now));
+            let may_elect = leaderless_since.is_some_and(|at| at.elapsed() < ELECTION_TIMEOUT);
             let (goal, setback) = match observed.plan().map(|steps| steps.into_iter().next()) {
                 Ok(None) => match observed.straggler() {
                     None => return Ok(()),
                     Some(reason) => ("finish".to_owned(), Setback::Blocked(reason)),
                 },
+                // Only a leader's report shows what the cluster can spare, and a handover hides it.
+                Ok(Some(step)) if step.kind.is_disruptive() && may_elect => {
+                    (step.to_string(), Setback::Blocked("the cluster has no leader".to_owned()))
+                }
                 Ok(Some(step)) => {
                     match self.attempt(machines, plan, &observed, &step, &taken).await {
                         Ok(()) => {
                             taken.push(step.clone());
                             self.progress(&Progress::Applied(step));
                             (progressed, reported) = (Instant::now(), Instant::now());
+                            leaderless_since = None;
                             continue;
                         }
                         Err(setback) => (step.to_string(), setback),
