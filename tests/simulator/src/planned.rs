@@ -15,6 +15,7 @@ use tripod::{
     },
     config::CenterMember,
     deployment::{Coordinator, ProblemKind},
+    etcd::proto::etcdserverpb as pb,
 };
 use tripod_test_support::random::Random;
 
@@ -251,13 +252,12 @@ async fn check_waits_for_cut_off_member(text: &str, random: &mut Random) {
     faults.start(Kind::Partition, cut_off, UNTIL_END, random.fork());
     os::sleep(3 * SECOND).await;
     APPLIES.lock().restarted = 0;
-    operator::run(
-        Command::Apply(Text(text.to_owned().leak())),
-        scenario().operator(),
-        8 * SECOND,
-        usize::MAX,
-    )
-    .await;
+    let command = Command::Apply(Text(text.to_owned().leak()));
+    let has_handovers = random.chance(50);
+    tokio::select! {
+        _ = operator::run(command, scenario().operator(), 12 * SECOND, usize::MAX) => {}
+        () = keep_moving_leader(member::wanted() & !cut_off, random), if has_handovers => {}
+    }
     let others = APPLIES.lock().restarted & !cut_off;
     if others != 0 {
         violation(
@@ -268,6 +268,22 @@ async fn check_waits_for_cut_off_member(text: &str, random: &mut Random) {
     faults.end().await;
     operator::repair(random).await;
     world::count(EFFECTS[5]);
+}
+
+/// Hands the leadership around among `members`, so that some reports show no leader. Never returns.
+async fn keep_moving_leader(members: Machines, random: &mut Random) {
+    let members: Vec<_> = each(members).collect();
+    loop {
+        os::sleep(log_uniform(random, 50 * MILLISECOND, SECOND)).await;
+        let leader = each(member::select(|member| member.is_leader)).next();
+        let target = member::with(*random.pick(&members), |member| member.serving);
+        if let (Some(leader), Some(target)) = (leader, target) {
+            let request = pb::MoveLeaderRequest { target_id: target.member_id };
+            let client = clients::connect(leader, Duration::from_secs(1));
+            // A learner is refused.
+            let _ = client.maintenance().move_leader(request).await;
+        }
+    }
 }
 
 /// Applies `text` until that succeeds, and checks that nothing is left to do. Returns whether it ran
