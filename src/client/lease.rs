@@ -246,13 +246,18 @@ impl LeaseService {
         if !self.sync_lessor() {
             return Err(Error::NotLeader);
         }
+        let term = self.term();
         let renewal = self.lessor.lock().renew(id, self.now_ms());
         match renewal {
             Renewal::Renewed { ttl_s, clear_checkpoint } => {
                 self.renewals.fetch_add(1, Ordering::Relaxed);
                 if clear_checkpoint {
-                    let (remaining_s, term) = (vec![(id, 0)], self.term());
+                    let remaining_s = vec![(id, 0)];
                     self.submitter.propose(Command::LeaseCheckpoint { remaining_s, term }).await?;
+                    // In a later term the command has no effect, and the checkpoint would end the lease early.
+                    if !self.sync_lessor() || self.term() != term {
+                        return Err(Error::NotLeader);
+                    }
                 }
                 Ok(Some(ttl_s))
             }
