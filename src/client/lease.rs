@@ -147,8 +147,8 @@ impl LeaseService {
         leader_term.is_some()
     }
 
-    /// Returns whether a quorum is reachable. Without one, clients cannot renew, so all deadlines
-    /// are reset as after an election.
+    /// Returns whether a quorum is reachable, and the entries of earlier terms, which may clear checkpoints,
+    /// are applied. Until then clients cannot renew, so all deadlines are reset as after an election.
     fn has_quorum(&self) -> bool {
         let status = self.node.status();
         let voters = || status.members.iter().filter(|(_, member)| !member.is_learner);
@@ -156,7 +156,8 @@ impl LeaseService {
             **id == self.node.config().node_id
                 || member.since_last_ack.is_some_and(|ago| ago < self.peer_timeout)
         };
-        let has_quorum = 2 * voters().filter(is_active).count() > voters().count();
+        let has_quorum = status.applied_term == status.term
+            && 2 * voters().filter(is_active).count() > voters().count();
         if !has_quorum {
             self.lessor.lock().sync(None, self.now_ms(), None, Vec::new);
         }

@@ -114,10 +114,13 @@ impl Lessor {
                 self.set(id, ttl_s, now_ms, secs_to_ms(ttl_s), false);
             }
             LeaseChange::Revoked { id } => self.remove(id),
-            // A value of 0 clears the checkpoint.
             LeaseChange::Checkpointed { id, remaining_s } => {
-                if let Some(deadline) = self.deadlines.get_mut(&id) {
-                    deadline.checkpointed = remaining_s > 0;
+                let Some(deadline) = self.deadlines.get_mut(&id) else { return };
+                deadline.checkpointed = remaining_s > 0;
+                // A renewal has cleared the checkpoint, from which the deadline may have been loaded since.
+                if remaining_s == 0 && !self.revoking.contains_key(&id) {
+                    let ttl_s = deadline.ttl_s;
+                    self.set(id, ttl_s, now_ms, secs_to_ms(ttl_s), false);
                 }
             }
         }
@@ -372,6 +375,16 @@ mod tests {
         assert_eq!(lessor.expired(10_000 + EXPIRED_RETRY_MS, 9), [1, 2, 3, 5]);
         assert_eq!(lessor.remaining_s(5, 10_000), Some(0));
         assert_eq!(lessor.remaining_s(4, 10_000), None);
+    }
+
+    #[test]
+    fn cleared_checkpoint_restores_a_deadline_that_was_loaded_from_it() {
+        let mut lessor = Lessor::new(1000);
+        lessor.sync(Some(1), 0, None, || vec![LeaseInfo { id: 1, ttl_s: 60, remaining_s: 2 }]);
+        let cleared = LeaseChange::Checkpointed { id: 1, remaining_s: 0 };
+        lessor.sync(Some(1), 100, Some(vec![cleared]), Vec::new);
+        assert!(lessor.expired(60_099, 9).is_empty());
+        assert_eq!(lessor.expired(60_100, 9), [1]);
     }
 
     #[test]
