@@ -1,6 +1,6 @@
 //! What a leader needs to make way for a voter with better links.
 
-use std::sync::atomic::Ordering;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use tokio::{sync::oneshot, time::Instant};
 use tripod_storage::codec;
@@ -14,6 +14,8 @@ use crate::{
 
 /// In how many of the last 16 samples, half an election timeout apart, writes must have been held up.
 const HELD_UP_MIN: u32 = 3;
+/// Delay before a test is requested again over connections that keep breaking.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 impl RaftNode {
     /// Returns whether this member leads, and its writes were held up repeatedly in the last eight
@@ -30,7 +32,7 @@ impl RaftNode {
     /// Has voter `id` send 128 KiB to a quorum, and to a majority of the members `also` if there are
     /// any. Another member's quorum does not include this one.
     /// With `has_unstable_link`, which says that this member's connections keep breaking, one recent
-    /// break fails a link of that other member.
+    /// break fails a link of that other member, and a lost request or response is not held against it.
     /// Returns `None` if too few respond within five seconds.
     pub async fn test_links(
         &self,
@@ -41,8 +43,16 @@ impl RaftNode {
         if id != self.inner.config.node_id {
             let leader = Leader { id: self.inner.config.node_id, has_unstable_link };
             let request = codec::encode(&(leader, also));
-            let reply = self.call_member(id, link_test::CALL_TEST, &request, link_test::TIMEOUT);
-            let result: Option<LinkTest> = codec::decode(&reply.await.ok()?).ok()?;
+            let deadline = Instant::now() + link_test::TIMEOUT;
+            let reply = loop {
+                let timeout = deadline.checked_duration_since(Instant::now())?;
+                match self.call_member(id, link_test::CALL_TEST, &request, timeout).await {
+                    Ok(reply) => break reply,
+                    Err(_) if has_unstable_link => tokio::time::sleep(RETRY_INTERVAL).await,
+                    Err(_) => return None,
+                }
+            };
+            let result: Option<LinkTest> = codec::decode(&reply).ok()?;
             *self.inner.shared.counters.peers.get(id).tested_at.lock() =
                 result.map(|_| Instant::now());
             return result;

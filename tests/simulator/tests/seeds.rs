@@ -161,3 +161,12 @@ fn leader_whose_responses_are_all_late_steps_aside() {
         simulate(108, variant);
     }
 }
+
+/// The leader is also cut off from one voter. In about half of the timings, too many of its requests to the
+/// other one are lost.
+#[test]
+fn successor_is_tested_over_connections_that_keep_breaking() {
+    for variant in 0..4 {
+        simulate(1_010_680_208, variant);
+    }
+}
