@@ -59,6 +59,8 @@ pub struct Lessor {
     /// The leases that [`Lessor::expired`] has returned, and in which term. Their revocation may
     /// commit at any time in that term, so a reset of the deadlines must not make them renewable.
     revoking: BTreeMap<LeaseId, Option<u64>>,
+    /// The same for checkpoints that are not yet applied, which a renewal must clear too.
+    checkpointing: BTreeMap<LeaseId, Option<u64>>,
 }
 
 impl Lessor {
@@ -86,6 +88,11 @@ impl Lessor {
         for change in changes.iter().flatten() {
             if let LeaseChange::Revoked { id } = change {
                 self.revoking.remove(id);
+            }
+            if let LeaseChange::Revoked { id }
+            | LeaseChange::Checkpointed { id, remaining_s: 1.. } = change
+            {
+                self.checkpointing.remove(id);
             }
         }
         let previous_term = std::mem::replace(&mut self.leader_term, leader_term);
@@ -134,8 +141,10 @@ impl Lessor {
             let checkpointed = lease.remaining_s < lease.ttl_s;
             self.set(lease.id, lease.ttl_s, now_ms, remaining_ms, checkpointed);
         }
-        self.revoking
-            .retain(|id, term| *term == self.leader_term && self.deadlines.contains_key(id));
+        for proposed in [&mut self.revoking, &mut self.checkpointing] {
+            proposed
+                .retain(|id, term| *term == self.leader_term && self.deadlines.contains_key(id));
+        }
     }
 
     fn clear(&mut self) {
@@ -177,7 +186,8 @@ impl Lessor {
         }
         let ttl_s = deadline.ttl_s;
         self.set(id, ttl_s, now_ms, secs_to_ms(ttl_s), deadline.checkpointed);
-        Renewal::Renewed { ttl_s, clear_checkpoint: deadline.checkpointed }
+        let clear_checkpoint = deadline.checkpointed || self.checkpointing.contains_key(&id);
+        Renewal::Renewed { ttl_s, clear_checkpoint }
     }
 
     /// Returns whether the lease exists and had expired by `now_ms`.
@@ -248,8 +258,7 @@ impl Lessor {
                 self.by_checkpoint.insert((deadline.checkpoint_ms, id));
             }
             if remaining_ms > 0 {
-                // Set the flag now: a renewal must also clear a checkpoint that is still in flight.
-                deadline.checkpointed = true;
+                self.checkpointing.insert(id, self.leader_term);
                 checkpoints
                     .push((id, i64::try_from(remaining_ms.div_ceil(1000)).unwrap_or(i64::MAX)));
             }
@@ -385,6 +394,23 @@ mod tests {
         lessor.sync(Some(1), 100, Some(vec![cleared]), Vec::new);
         assert!(lessor.expired(60_099, 9).is_empty());
         assert_eq!(lessor.expired(60_100, 9), [1]);
+    }
+
+    #[test]
+    fn renewal_clears_a_checkpoint_that_is_not_yet_applied() {
+        let (mut lessor, now_ms) = (Lessor::new(1000), CHECKPOINT_INTERVAL_MS);
+        let table = || vec![LeaseInfo { id: 1, ttl_s: 1000, remaining_s: 1000 }];
+        let renewed = |clear_checkpoint| Renewal::Renewed { ttl_s: 1000, clear_checkpoint };
+        lessor.sync(Some(1), 0, None, table);
+        assert_eq!(lessor.checkpoints_due(now_ms, 9).len(), 1);
+        let earlier_clear = LeaseChange::Checkpointed { id: 1, remaining_s: 0 };
+        lessor.sync(Some(1), now_ms, Some(vec![earlier_clear]), table);
+        assert_eq!(lessor.renew(1, now_ms), renewed(true), "after an earlier one is cleared");
+        lessor.sync(None, now_ms, None, table);
+        lessor.sync(Some(1), now_ms, None, table);
+        assert_eq!(lessor.renew(1, now_ms), renewed(true), "after the quorum has returned");
+        lessor.sync(Some(2), now_ms, None, table);
+        assert_eq!(lessor.renew(1, now_ms), renewed(false), "it has no effect in a later term");
     }
 
     #[test]
