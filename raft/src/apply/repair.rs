@@ -107,12 +107,12 @@ pub fn fetch_snapshot(
 /// Replaces a corrupt or lost log, and stages a snapshot for the next start. It needs a quorum of the
 /// other voters. Blocks. The old files are kept, with the suffix `.corrupt`.
 ///
-/// Call this while the member is stopped, then start it with an empty engine. `initial_members` is
-/// used if `engine` has no membership.
+/// Call this while the member is stopped, then start it with an empty engine. It asks the members in
+/// `engine` and `initial_members`, because the lost log may have had later changes of the membership.
 ///
 /// # Errors
-/// Returns [`Error::NoPeers`] if there is no other voter, and [`Error::LostLog`] if there is only one.
-/// Returns [`Error::NoSnapshot`], without changing anything, if they form no quorum in ten seconds.
+/// Fails, without changing anything, if they form no quorum in ten seconds: with [`Error::NoPeers`] if it knows
+/// no other voter, with [`Error::LostLog`] if it knows only one, and otherwise with [`Error::NoSnapshot`].
 pub fn replace_log(
     config: &Config,
     engine: Option<Arc<dyn Engine>>,
@@ -129,21 +129,30 @@ pub fn replace_log(
         }
         None => (initial_members.clone(), initial_members.keys().copied().collect()),
     };
-    peers.remove(&config.node_id);
-    let others = voters.iter().filter(|id| **id != config.node_id).count();
-    if others == 0 {
-        return Err(Error::NoPeers);
+    for (id, peer) in initial_members {
+        if peers.values().all(|known| known.peer_urls != peer.peer_urls) {
+            peers.entry(*id).or_insert_with(|| peer.clone());
+        }
     }
-    if 2 * others <= voters.len() {
-        return Err(Error::LostLog(
-            "the log is lost, and the only other voter has no quorum without this member: start \
-             that one once with --force-new-cluster, then add this member with empty directories"
-                .into(),
-        ));
+    peers.remove(&config.node_id);
+    if peers.is_empty() {
+        return Err(Error::NoPeers);
     }
     let snapshots = SnapshotDir::open(config)?;
     let fetcher = Fetcher { config, peers, transport, snapshots, log: None };
-    let Fetched { received, landmarks, applied } = fetcher.run(None)?;
+    let others = voters.iter().filter(|id| **id != config.node_id).count();
+    let Fetched { received, landmarks, applied } =
+        fetcher.run(None).map_err(|error| {
+            match error {
+        Error::NoSnapshot if others == 0 => Error::NoPeers,
+        Error::NoSnapshot if 2 * others <= voters.len() => Error::LostLog(
+            "the log is lost, and the only other voter has no quorum without this member: start \
+             that one once with --force-new-cluster, then add this member with empty directories"
+                .into(),
+        ),
+        error => error,
+    }
+        })?;
     received.commit()?;
     set_log_aside(config)?;
     let log = LogStore::open(config, DurableIndex::default(), Fatal::new(Arc::new(|_| {})))?;
