@@ -253,12 +253,21 @@ async fn check_waits_for_cut_off_member(text: &str, random: &mut Random) {
     os::sleep(3 * SECOND).await;
     APPLIES.lock().restarted = 0;
     let command = Command::Apply(Text(text.to_owned().leak()));
-    let has_handovers = random.chance(50);
+    let (has_handovers, mut behind) = (random.chance(50), 0);
+    // The cluster already works without a member that lags, so `apply` may restart it.
+    let find_lagging = async {
+        loop {
+            let newest = each(member::wanted()).map(|id| member::with(id, |it| it.revision)).max();
+            os::sleep(2 * SECOND).await;
+            behind |= member::select(|it| Some(it.revision) < newest) & !APPLIES.lock().restarted;
+        }
+    };
     tokio::select! {
         _ = operator::run(command, scenario().operator(), 12 * SECOND, usize::MAX) => {}
         () = keep_moving_leader(member::wanted() & !cut_off, random), if has_handovers => {}
+        () = find_lagging => {}
     }
-    let others = APPLIES.lock().restarted & !cut_off;
+    let others = APPLIES.lock().restarted & !cut_off & !behind;
     if others != 0 {
         violation(
             "apply",

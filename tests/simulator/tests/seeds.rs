@@ -128,7 +128,7 @@ regressions! {
     switchover_waits_for_a_handover = 1_005_660_118,
     status_waits_for_a_handover = 1_011_580_394,
     new_member_waits_until_its_addition_is_committed = 1_005_690_188,
-    apply_restarts_no_member_during_a_handover = 1_005_740_021,
+    apply_may_restart_a_member_that_lags = 1_005_780_057,
     lost_log_is_recovered_although_the_store_knows_no_peers = 1_005_770_287,
     member_that_stops_slowly_after_a_disk_error_is_restarted = 218,
     one_failed_read_of_the_scrub_raises_no_alarm = 1_000_700_152,
@@ -169,5 +169,13 @@ fn leader_whose_responses_are_all_late_steps_aside() {
 fn successor_is_tested_over_connections_that_keep_breaking() {
     for variant in 0..4 {
         simulate(1_010_680_208, variant);
+    }
+}
+
+/// In about a fifth of the timings, the reports that `apply` collects show no leader.
+#[test]
+fn apply_restarts_no_member_during_a_handover() {
+    for variant in 0..8 {
+        simulate(1_005_740_021, variant);
     }
 }
