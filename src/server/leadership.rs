@@ -36,7 +36,7 @@ pub(super) async fn hand_over_if_slow(node: RaftNode, layout: SharedLayout) {
     let (mut voters, mut changed_at) = (0, Instant::now());
     let (mut schedule, mut traffic) = (LinkTestSchedule::default(), Traffic::default());
     // A lag that comes and goes must not reset the delay between tests.
-    let mut lagged_at = None;
+    let (mut lagged_at, mut was_held_up) = (None, false);
     while !node.is_stopped() {
         tokio::time::sleep(CHECK_INTERVAL).await;
         traffic.record(node.sent_bytes(), Instant::now());
@@ -47,6 +47,10 @@ pub(super) async fn hand_over_if_slow(node: RaftNode, layout: SharedLayout) {
         };
         lagged_at = (!ack_set.is_empty()).then(Instant::now).or(lagged_at);
         let has_lagged = lagged_at.is_some_and(|at| at.elapsed() < SETTLING_TIME);
+        // The delay that a lagging remote site has built up must not postpone the quorum's first test.
+        if !std::mem::replace(&mut was_held_up, is_held_up) && is_held_up {
+            schedule.tests = None;
+        }
         if schedule.is_due(is_held_up || has_lagged, Instant::now())
             && (is_held_up && step_aside(&[]).await
                 || !ack_set.is_empty() && step_aside(&ack_set).await)
