@@ -141,18 +141,17 @@ pub fn replace_log(
     let snapshots = SnapshotDir::open(config)?;
     let fetcher = Fetcher { config, peers, transport, snapshots, log: None };
     let others = voters.iter().filter(|id| **id != config.node_id).count();
-    let Fetched { received, landmarks, applied } =
-        fetcher.run(None).map_err(|error| {
-            match error {
-        Error::NoSnapshot if others == 0 => Error::NoPeers,
-        Error::NoSnapshot if 2 * others <= voters.len() => Error::LostLog(
-            "the log is lost, and the only other voter has no quorum without this member: start \
-             that one once with --force-new-cluster, then add this member with empty directories"
-                .into(),
-        ),
-        error => error,
-    }
-        })?;
+    let Fetched { received, landmarks, applied } = match fetcher.run(None) {
+        Err(Error::NoSnapshot) if others == 0 => return Err(Error::NoPeers),
+        Err(Error::NoSnapshot) if 2 * others <= voters.len() => {
+            return Err(Error::LostLog(
+                "the log is lost, and the only other voter has no quorum without this member: start \
+                 that one once with --force-new-cluster, then add this member with empty directories"
+                    .into(),
+            ));
+        }
+        fetched => fetched?,
+    };
     received.commit()?;
     set_log_aside(config)?;
     let log = LogStore::open(config, DurableIndex::default(), Fatal::new(Arc::new(|_| {})))?;
