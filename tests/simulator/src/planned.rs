@@ -254,12 +254,14 @@ async fn check_waits_for_cut_off_member(text: &str, random: &mut Random) {
     APPLIES.lock().restarted = 0;
     let command = Command::Apply(Text(text.to_owned().leak()));
     let (has_handovers, mut behind) = (random.chance(50), 0);
-    // The cluster already works without a member that lags, so `apply` may restart it.
+    // `apply` may restart a member that has lagged for four seconds. Samples lose up to half a second of that.
     let find_lagging = async {
+        let mut newest = Vec::new();
         loop {
-            let newest = each(member::wanted()).map(|id| member::with(id, |it| it.revision)).max();
-            os::sleep(2 * SECOND).await;
-            behind |= member::select(|it| Some(it.revision) < newest) & !APPLIES.lock().restarted;
+            newest.push(each(member::wanted()).map(|id| member::with(id, |it| it.revision)).max());
+            os::sleep(100 * MILLISECOND).await;
+            let due = newest.iter().nth_back(34).copied().flatten();
+            behind |= member::select(|it| Some(it.revision) < due) & !APPLIES.lock().restarted;
         }
     };
     tokio::select! {
