@@ -264,9 +264,7 @@ fn restore_quorum(view: &View<'_>) -> NextStep {
         && view.names(MemberState::Fenced).is_empty()
         && !has_witness;
     match promote {
-        Some(command) if view.pending_epoch().is_some() => {
-            end_promotion(view, command, has_witness)
-        }
+        Some(command) if view.pending_epoch().is_some() => end_promotion(view, command),
         Some(command) if view.is_primary_site_lost() && view.promoted_site().is_none() => {
             step(promotion_reason(view), command)
         }
@@ -312,51 +310,55 @@ fn find_lost_disks(view: &View<'_>) -> Option<NextStep> {
 }
 
 /// Returns the step for an interrupted promotion, while the old cluster has no leader.
-fn end_promotion(view: &View<'_>, promote: String, has_witness: bool) -> NextStep {
+///
+/// Once all members respond, no other one can return to help. The step must then work as it is.
+fn end_promotion(view: &View<'_>, promote: String) -> NextStep {
     let resume = "Unless the promotion is still running, resume it.";
     let Err(shortfall) = check_promotion(view) else { return step(resume, promote) };
-    let unreachable = view.names(MemberState::Unreachable).join(", ");
+    if view.reachable().count() < view.members.len() {
+        let mut reason = format!("{resume} Even site writes may be lost, because {shortfall}.");
+        let unreachable = view.names(MemberState::Unreachable).join(", ");
+        if !unreachable.is_empty() {
+            reason += &format!(" First start those of {unreachable} that are not lost for good.");
+        }
+        return step(reason, promote);
+    }
     let knows_decision =
         |report: &MemberReport| report.decision.is_some() || Some(report.newest_epoch) > view.epoch;
-    let has_primary = |state| view.at_primary_site().any(|member| member.state == state);
-    let is_complete = view.reachable().count() == view.members.len();
-    let is_undecided =
-        is_complete && has_witness && !view.reachable().any(|(_, report)| knows_decision(report));
-    let is_primary_fenced = view.at_primary_site().all(|it| it.state == MemberState::Fenced);
-    if is_undecided && needs_fenced_voters(view) || is_complete && is_primary_fenced {
+    let obstacle = match view.reports().any(knows_decision) {
+        true => Some("it may have been decided"),
+        false => needs_fenced_voters(view)
+            .then_some("the primary site has too few unfenced voters for a quorum"),
+    };
+    if let Some(obstacle) = obstacle {
         let reason = format!(
             "The promotion refuses to finish, because {shortfall}. It cannot be abandoned either, \
-             because the primary site has too few unfenced voters for a quorum. Unless it is still \
-             running or you can mount a missing disk, add --accept-data-loss, which may lose site writes."
+             because {obstacle}. Unless it is still running or you can mount a missing disk, add \
+             --accept-data-loss, which may lose site writes."
         );
         return step(reason, promote);
     }
-    if is_undecided && has_primary(MemberState::Waiting) && !has_primary(MemberState::Fenced) {
-        let reason = format!(
-            "The promotion cannot finish safely, because {shortfall}. Unless it is still running, \
-             abandon it: start the primary site, and then fail back."
-        );
-        return step(reason, center_command(view, "start --without-remote"));
+    if view.at_primary_site().all(|member| member.state != MemberState::Waiting) {
+        return check_network(view);
     }
-    let mut reason = format!("{resume} Even site writes may be lost, because {shortfall}.");
-    if !unreachable.is_empty() {
-        reason += &format!(" First start those of {unreachable} that are not lost for good.");
-    }
-    step(reason, promote)
+    let reason = format!(
+        "The promotion cannot finish safely, because {shortfall}. Unless it is still running or you \
+         can mount a missing disk, abandon it: start the primary site, and then fail back."
+    );
+    step(reason, center_command(view, "start --without-remote"))
 }
 
-/// Returns whether all voters of the best fenced log are reachable with their data, and those of the
-/// primary site are no quorum, as after the promotion of a remote learner.
+/// Returns whether the old cluster has no quorum without its fenced members. All members respond.
 fn needs_fenced_voters(view: &View<'_>) -> bool {
-    let logs = view.reachable().filter_map(|(_, report)| report.log.as_ref());
-    let Some(log) = logs.max_by_key(|log| (log.epoch, log.last)) else { return false };
-    let reports = view.reachable().map(|(_, report)| report);
-    let voters: Vec<_> =
-        reports.filter(|it| it.has_data && log.voters.contains(&it.member_id)).collect();
-    let primary = voters.iter().filter(|it| it.site == view.observations.primary_site);
-    !voters.is_empty()
-        && voters.len() == log.voters.len()
-        && primary.count() < majority(voters.len())
+    let logs = view.reports().filter_map(|report| report.log.as_ref());
+    let ids = logs.max_by_key(|log| (log.epoch, log.last)).map_or(&[][..], |log| &log.voters);
+    let mut voters: Vec<_> =
+        view.reports().filter(|it| it.has_data && ids.contains(&it.member_id)).collect();
+    // A failback has replaced voters since the fence, and only the primary site's remain for certain.
+    if voters.is_empty() || voters.len() < ids.len() {
+        voters = view.reports().filter(|it| it.site == view.observations.primary_site).collect();
+    }
+    voters.iter().filter(|it| it.has_data && !it.is_fenced()).count() < majority(voters.len())
 }
 
 /// Returns why `promote` would refuse to run without accepting the loss of data.

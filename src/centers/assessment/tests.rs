@@ -277,13 +277,22 @@ fn promotion_that_cannot_finish_is_abandoned() {
     assert_eq!(next(with_voters("p1 d1 r1 r3")), format!("{promote}, forced"));
     assert_eq!(next(with_voters("p1 d1 r1 r3").down("p2")), promote, "p2 may know more");
     let forgotten = stuck.clone().edit("r1", |report| report.has_data = false);
-    assert_eq!(next(forgotten.clone()), promote, "r1 and r2 may have served");
+    assert_eq!(next(forgotten.clone()), "tripod center start --without-remote");
+    assert!(assess(&forgotten).next.unwrap().reason.contains("mount a missing disk"));
+    assert_eq!(next(forgotten.clone().fence("p1", 0)), "tripod center start --without-remote");
+    assert_eq!(next(forgotten.clone().fence("p1 d1", 0)), format!("{promote}, forced"));
+    let wiped = forgotten.clone().edit("p1 d1", |report| report.has_data = false);
+    assert_eq!(next(wiped), format!("{promote}, forced"));
+    let started = forgotten.clone().edit(PRIMARY, |report| report.phase = Phase::Starting);
+    assert_eq!(next(started), "tripod center status", "the primary site can elect a leader");
     let all_fenced = forgotten.fence(PRIMARY, 0);
     assert_eq!(next(all_fenced.clone()), format!("{promote}, forced"));
     assert_eq!(next(all_fenced.hide("r2")), promote, "r2 may have its data");
     assert!(assess(&stuck.clone().down("p2")).next.unwrap().reason.contains("start those of p2"));
     let decision = crate::centers::recovery::Decision { epoch: 1, ..Default::default() };
-    assert_eq!(next(stuck.edit("r1", |report| report.decision = Some(decision.clone()))), promote);
+    let decided = stuck.edit("r1", |report| report.decision = Some(decision.clone()));
+    assert_eq!(next(decided.clone()), format!("{promote}, forced"));
+    assert_eq!(next(decided.down("r2")), promote, "r2 may have its data");
 }
 
 #[test]
