@@ -17,7 +17,7 @@ use crate::{
     clients, equal_links,
     faults::{self, Fault, Kind},
     health::{self, Write},
-    latent, member, operator,
+    interrupted, latent, member, operator,
     os::{self, MILLISECOND, Machines, SECOND, Time, log_uniform},
     planned, safety,
     scenario::{Scenario, each},
@@ -54,6 +54,8 @@ pub(crate) const LINK_SEEDS: std::ops::Range<u64> = STORMS.end..1_011_000_000;
 pub(crate) const STATUS_SEEDS: std::ops::Range<u64> = LINK_SEEDS.end..1_012_000_000;
 /// The seeds that run only the checks of [self-repair](self_repair), and phase 5.
 pub(crate) const REPAIR_SEEDS: std::ops::Range<u64> = STATUS_SEEDS.end..1_013_000_000;
+/// The seeds that run only [interrupted] promotions and failbacks, the repair, and phase 5.
+pub(crate) const PROMOTION_SEEDS: std::ops::Range<u64> = REPAIR_SEEDS.end..1_014_000_000;
 pub(crate) const POOR_LINKS: [Kind; 4] = [Kind::Delay, Kind::Loss, Kind::Resets, Kind::Narrow];
 /// Faults that take members away for a while.
 pub(crate) const OUTAGES: [Kind; 3] = [Kind::Partition, Kind::Pause, Kind::PowerCut];
@@ -68,8 +70,9 @@ pub(crate) fn run(seed: u64, variant: u16, logs: bool) -> ExitCode {
     let is_planned = PLANNED.contains(&seed) || REPAIR_SEEDS.contains(&seed);
     let mut draw = || Scenario::new(STORMS.contains(&seed), is_planned, &mut random);
     let mut drawn = draw();
-    if STATUS_SEEDS.contains(&seed) || REPAIR_SEEDS.contains(&seed) {
-        while !drawn.is_managed || drawn.members < 3 {
+    let needs_sites = PROMOTION_SEEDS.contains(&seed);
+    if STATUS_SEEDS.contains(&seed) || REPAIR_SEEDS.contains(&seed) || needs_sites {
+        while !drawn.is_managed || drawn.members < 3 || needs_sites && drawn.remote_site() == 0 {
             drawn = draw();
         }
         (drawn.status_checks, drawn.workload.clients) = (30, 2);
@@ -138,6 +141,10 @@ async fn direct(seed: u64, mut random: Random) {
     }
     if REPAIR_SEEDS.contains(&seed) {
         Box::pin(self_repair::run(&mut lasting)).await;
+        return finish(&mut operator).await;
+    }
+    if PROMOTION_SEEDS.contains(&seed) {
+        Box::pin(interrupted::run(&mut lasting)).await;
         return finish(&mut operator).await;
     }
     inject_freely(&mut faults, &mut random).await;

@@ -12,6 +12,7 @@
 //! | `director` | the phases of a run |
 //! | `member`, `clients`, `operator` | the simulated processes |
 //! | `planned` | `apply` and `switchover` |
+//! | `interrupted` | `promote` and `failback`, stopped at any step |
 //! | `faults` | what goes wrong |
 //! | `safety`, `health`, `blame`, `latent` | the checks |
 
@@ -32,6 +33,8 @@ mod equal_links;
 mod faults;
 #[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]
 mod health;
+#[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]
+mod interrupted;
 #[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]
 mod latent;
 #[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]

@@ -32,7 +32,7 @@ const GRACE_PERIOD: Time = 15 * SECOND;
 /// How long a repair may take once all faults have ended.
 const REPAIR_TIME_MAX: Time = 100 * SECOND;
 /// How long a command may run while faults last.
-const COMMAND_TIME_MAX: Time = 40 * SECOND;
+pub(crate) const COMMAND_TIME_MAX: Time = 40 * SECOND;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Command {
