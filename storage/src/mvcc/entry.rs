@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// A value in memory.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Cached {
     /// The key and value in one allocation.
     data: Bytes,
@@ -42,6 +42,24 @@ impl Version {
         let mut version = Self::uncached(change, change.value.len());
         data.into_iter().for_each(|data| version.set_data(data));
         version
+    }
+
+    /// Creates the version for `change` with its value cached. If nothing else refers to the memory of
+    /// the `previous` version of that key, this takes it, so a put of the same size allocates nothing.
+    pub(super) fn replacing(change: &ChangeRef<'_>, previous: Option<&mut Self>) -> Self {
+        let &ChangeRef { key, value, .. } = change;
+        let mut cached = previous.and_then(|previous| previous.cached.take()).unwrap_or_default();
+        let old = Some(std::mem::take(&mut cached.data));
+        let data =
+            match old.filter(|old| old.len() == key.len() + value.len()).map(Bytes::try_into_mut) {
+                Some(Ok(mut data)) => {
+                    data[key.len()..].copy_from_slice(value);
+                    data.freeze()
+                }
+                _ => Bytes::from([key, value].concat()),
+            };
+        *cached = Cached { data, referenced: AtomicBool::new(false) };
+        Self { cached: Some(cached), ..Self::uncached(change, value.len()) }
     }
 
     /// Creates the version for a `change` whose value has `value_len` bytes.

@@ -56,35 +56,30 @@ impl<'a> Writer<'a> {
         let mut event = None;
         let mut lease = 0;
         // Do everything in one index lookup, which dominates the cost of a put.
-        let previous = index.update(key, |mut current| {
+        let previous = index.update(key, |current| {
             if let Some(current) = current.as_deref().filter(|_| put.ignore_value || put.prev_kv) {
                 old_kv = match current.key_value(key.len()) {
                     Some(kv) => Some(kv),
                     None => Some(history.get(current.rev())?),
                 };
             }
-            // Reuse the old buffer only if no listener needs it for `prev_kv`.
-            let reusable =
-                current.as_mut().filter(|_| !has_listeners).and_then(|version| version.take_data());
-            let current = current.as_deref();
+            let old = current.as_deref();
             let value = match &old_kv {
                 Some(old_kv) if put.ignore_value => &old_kv.value,
                 _ => &put.value,
             };
-            let data = concat_key_value(key, value, reusable);
             let change = ChangeRef {
                 rev,
                 tombstone: false,
                 key,
                 value,
-                create_revision: current.map_or(rev.main, |current| current.create_revision),
-                version: current.map_or(0, |current| current.version).saturating_add(1),
-                lease: current
-                    .filter(|_| put.ignore_lease)
-                    .map_or(put.lease, |current| current.lease),
+                create_revision: old.map_or(rev.main, |old| old.create_revision),
+                version: old.map_or(0, |old| old.version).saturating_add(1),
+                lease: old.filter(|_| put.ignore_lease).map_or(put.lease, |old| old.lease),
             };
             history.push(change);
-            let newest = Version::new(&change, Some(data));
+            // A listener needs the old value for `prev_kv`.
+            let newest = Version::replacing(&change, current.filter(|_| !has_listeners));
             lease = change.lease;
             event = if has_listeners { newest.key_value(key.len()) } else { None };
             Ok(newest)
@@ -207,17 +202,6 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// Concatenates the key and value. Reuses the key's `previous` buffer if it is unshared and the
-/// same size, because it is already in the CPU cache.
-fn concat_key_value(key: &[u8], value: &[u8], previous: Option<Bytes>) -> Bytes {
-    let same_size = previous.filter(|previous| previous.len() == key.len() + value.len());
-    if let Some(Ok(mut data)) = same_size.map(Bytes::try_into_mut) {
-        data[key.len()..].copy_from_slice(value);
-        return data.freeze();
-    }
-    Bytes::from([key, value].concat())
-}
-
 /// Records the deletion of `key` in `history` and returns its version for the index.
 fn push_tombstone(history: &mut History, rev: Rev, key: &[u8]) -> Version {
     let tombstone = ChangeRef { rev, tombstone: true, key, ..ChangeRef::default() };
@@ -231,18 +215,20 @@ mod tests {
 
     #[test]
     fn reuses_previous_buffer_unless_shared() {
-        let first = concat_key_value(b"key", b"one", None);
-        let address = first.as_ptr();
-        let second = concat_key_value(b"key", b"two", Some(first));
-        assert_eq!((&second[..], second.as_ptr()), (&b"keytwo"[..], address));
+        let put = |value: &'static [u8], previous: Option<&mut Version>| {
+            Version::replacing(&ChangeRef { key: b"key", value, ..ChangeRef::default() }, previous)
+        };
+        let mut first = put(b"one", None);
+        let address = first.data().unwrap().as_ptr();
+        let mut second = put(b"two", Some(&mut first));
+        let shared = second.data().unwrap().clone();
+        assert_eq!((&shared[..], shared.as_ptr()), (&b"keytwo"[..], address));
 
-        let shared = second.slice(3..);
-        let third = concat_key_value(b"key", b"six", Some(second));
-        assert_eq!((&third[..], &shared[..]), (&b"keysix"[..], &b"two"[..]));
-        drop(shared);
+        let mut third = put(b"six", Some(&mut second));
+        assert_eq!((&third.data().unwrap()[..], &shared[..]), (&b"keysix"[..], &b"keytwo"[..]));
 
-        let longer = concat_key_value(b"key", b"seven", Some(third));
-        assert_eq!(&longer[..], b"keyseven");
-        assert_eq!(concat_key_value(b"key", b"", Some(longer)), "key");
+        let mut longer = put(b"seven", Some(&mut third));
+        assert_eq!(longer.data().unwrap(), "keyseven");
+        assert_eq!(put(b"", Some(&mut longer)).data().unwrap(), "key");
     }
 }
