@@ -62,14 +62,14 @@ thread_local!(static THREAD: Rc<Turns> = Rc::default());
 /// decompress to a megabyte.
 #[derive(Clone, Copy)]
 pub(super) struct Slice {
-    end: Instant,
+    pub(super) started: Instant,
     pub(super) is_crowded: bool,
     steps: u8,
 }
 
 impl Slice {
     pub(super) fn start(now: Instant, is_crowded: bool) -> Self {
-        Self { end: now + if is_crowded { SLICE } else { LONG_SLICE }, is_crowded, steps: 0 }
+        Self { started: now, is_crowded, steps: 0 }
     }
 
     /// Returns the slice of the connection that [`share`] is polling.
@@ -78,7 +78,11 @@ impl Slice {
     }
 
     pub(super) fn has_ended(self) -> bool {
-        Instant::now() >= self.end
+        self.ends_by(Instant::now())
+    }
+
+    pub(super) fn ends_by(self, now: Instant) -> bool {
+        now >= self.started + if self.is_crowded { SLICE } else { LONG_SLICE }
     }
 
     /// Counts a step, such as a frame or a call, and returns whether it must be the last.

@@ -152,20 +152,24 @@ impl Driver {
     }
 
     fn run_loop(&mut self, context: &mut Context<'_>) -> Result<(), Finished> {
-        let now = now();
+        // A turn often handles a single call, for which each reading of the clock is a noticeable cost.
+        let slice = Slice::current().unwrap_or_else(|| Slice::start(now().into(), false));
+        let (mut latest, is_crowded) = (slice.started, slice.is_crowded);
+        let now = latest.into_std();
         if now >= self.timer_deadline || self.drain.is_draining() {
             self.handle_timeouts(now)?;
         }
-        let is_crowded = Slice::current().is_some_and(|slice| slice.is_crowded);
-        let slice = Slice::start(now.into(), is_crowded);
         let read_bytes = if is_crowded { CROWDED_READ_BYTES } else { READ_BYTES };
         for _ in 0..ITERATIONS_MAX {
             // Reading is skipped, so no read waker fires once the output has drained.
             let skipped =
                 self.phase == Phase::Open && self.core.output().len() >= OUTPUT_BYTES_HARD;
             let read = self.read(context, now, read_bytes, slice)?;
+            if read {
+                latest = self::now().into();
+            }
             // The calls have their own slice, or a steady input would starve them.
-            let ran = self.calls.run(&mut self.core, Slice::start(self::now().into(), is_crowded));
+            let ran = self.calls.run(&mut self.core, Slice::start(latest, is_crowded));
             self.core.pump(now);
             if self.phase == Phase::Open && (self.core.is_closed() || self.core.is_drained()) {
                 self.phase = Phase::Flushing;
@@ -180,7 +184,8 @@ impl Driver {
                 self.arm_timer(context, now);
                 return Ok(());
             }
-            if slice.has_ended() {
+            latest = self::now().into();
+            if slice.ends_by(latest) {
                 break;
             }
         }
