@@ -41,7 +41,6 @@ use budget::ResponseBudget;
 pub(crate) use concurrency::{Contender, Patience};
 pub use concurrency::{ElectionObserver, LeaderKey};
 pub use convenience::{CasOutcome, Listing};
-use durability::may_acknowledge_retry;
 pub use error::{DowngradeError, Error, MembershipError};
 pub use lease::{LeaseService, LeaseTimeToLive};
 pub(crate) use maintenance::compute_kv_hash;
@@ -485,36 +484,40 @@ impl Client {
     }
 
     /// Proposes a command and waits until this member has applied it.
-    async fn propose(&self, command: Command) -> ClientResult<Response> {
+    ///
+    /// Each write allocates this future as part of its call. To keep it small, the steps borrow the
+    /// command and the response, and the rare ones are boxed.
+    async fn propose(&self, mut command: Command) -> ClientResult<Response> {
         self.check_not_learner()?;
-        let requested = self.effective_durability(&command)?;
-        let over_quota = self.is_over_quota(&command);
-        let is_plain_put = matches!(command, Command::Put(Put { lease: 0, .. }));
-        let command = self.attach_caller(command).await?;
-        // The leader rejects a write that has a quota of its own, and raises no alarm.
-        if over_quota && !self.node.state().read().has_quota(&command) {
-            return Err(self.raise_no_space().await);
+        let mut durability = self.effective_durability(&command)?;
+        self.admit(&mut command).await?;
+        let proposed =
+            self.submitter.propose(command).await.map_err(|error| self.metrics.rejected(error))?;
+        if durability == Durability::Site {
+            durability = Box::pin(self.confirm_proposal(&proposed)).await?;
         }
-        if !is_plain_put && self.check_delete_limit(&command).is_err() {
+        let ProposeResponse { applied, term, .. } = proposed;
+        let response = applied.outcome.map_err(|rejected| self.metrics.rejected(rejected))?;
+        let Identity { cluster_id, member_id, .. } = *self.identity;
+        let (revision, raft_term) = (applied.revision, self.node.client_term(term));
+        Ok((Header { cluster_id, member_id, revision, raft_term, durability }, response))
+    }
+
+    /// Checks the permissions and limits that keep `command` out of the log, and attaches its caller.
+    async fn admit(&self, command: &mut Command) -> Result<(), Error> {
+        let over_quota = self.is_over_quota(command);
+        let is_plain_put = matches!(command, Command::Put(Put { lease: 0, .. }));
+        self.attach_caller(command).await?;
+        // The leader rejects a write that has a quota of its own, and raises no alarm.
+        if over_quota && !self.node.state().read().has_quota(command) {
+            return Err(Box::pin(self.raise_no_space()).await);
+        }
+        if !is_plain_put && self.check_delete_limit(command).is_err() {
             // This member may not have applied the caller's earlier deletes yet.
             Box::pin(self.submitter.read_index()).await?;
-            self.check_delete_limit(&command)
-                .map_err(|rejected| self.metrics.rejected(rejected))?;
+            self.check_delete_limit(command).map_err(|rejected| self.metrics.rejected(rejected))?;
         }
-        let ProposeResponse { applied, term, index } =
-            self.submitter.propose(command).await.map_err(|error| self.metrics.rejected(error))?;
-        let header = self.header(applied.revision);
-        let response = match applied.outcome {
-            Ok(response) => response,
-            Err(rejected) => {
-                if may_acknowledge_retry(&rejected) {
-                    Box::pin(self.confirm_rejection(requested, index)).await?;
-                }
-                return Err(self.metrics.rejected(rejected));
-            }
-        };
-        let durability = self.wait_for_durability(requested, index, header.revision).await?;
-        Ok((Header { raft_term: self.node.client_term(term), durability, ..header }, response))
+        Ok(())
     }
 
     /// Fails if `command` would exceed the quota, or if a NOSPACE or CORRUPT alarm is active.

@@ -142,21 +142,22 @@ impl Client {
         if self.check_permission(access).is_ok() {
             return Ok(());
         }
-        self.submitter.read_index().await?;
+        Box::pin(self.submitter.read_index()).await?;
         self.check_permission(access)
     }
 
     /// Wraps `command` with the caller's identity if the caller is the system or authentication is
     /// enabled. Unauthorized commands fail here and never reach the log.
-    pub(super) async fn attach_caller(&self, command: Command) -> Result<Command, Error> {
+    pub(super) async fn attach_caller(&self, command: &mut Command) -> Result<(), Error> {
         if self.caller != Caller::System {
             if !self.auth.is_enabled() {
-                self.check_policy(&AccessRequest::Command(&command))?;
-                return Ok(command);
+                return self.check_policy(&AccessRequest::Command(command));
             }
-            self.check_permission_synced(&AccessRequest::Command(&command)).await?;
+            self.check_permission_synced(&AccessRequest::Command(command)).await?;
         }
-        Ok(Command::As { caller: self.caller.clone(), command: Box::new(command) })
+        let inner = Box::new(std::mem::replace(command, Command::Noop));
+        *command = Command::As { caller: self.caller.clone(), command: inner };
+        Ok(())
     }
 
     /// Proposes a command as the system, regardless of this client's caller. It is queued before

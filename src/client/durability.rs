@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use tripod_raft::CallError;
+use tripod_raft::{CallError, ProposeResponse};
 use tripod_storage::{
     Rejected, Revision,
     apply::{Promotion, StateMachine},
@@ -43,7 +43,7 @@ fn follows_default(command: &Command) -> bool {
 
 /// Returns whether a client that retries a change takes this rejection as proof that its first
 /// attempt succeeded.
-pub(super) fn may_acknowledge_retry(rejected: &Rejected) -> bool {
+fn may_acknowledge_retry(rejected: &Rejected) -> bool {
     matches!(
         rejected,
         Rejected::UserExists
@@ -146,6 +146,22 @@ impl Client {
             (state.last_applied().map_or(0, |applied| applied.index), state.revision())
         };
         self.wait_for_durability(requested, index, revision).await
+    }
+
+    /// Waits until the remote site has what a proposal's outcome acknowledges, and returns the level
+    /// reached.
+    pub(super) async fn confirm_proposal(
+        &self,
+        ProposeResponse { applied, index, .. }: &ProposeResponse,
+    ) -> Result<Durability, Error> {
+        let site = Durability::Site;
+        match &applied.outcome {
+            Ok(_) => self.wait_for_durability(site, *index, applied.revision).await,
+            Err(rejected) if may_acknowledge_retry(rejected) => {
+                self.confirm_rejection(site, *index).await.map(|()| site)
+            }
+            Err(_) => Ok(Durability::Quorum),
+        }
     }
 
     /// Waits until the state that rejected the command at `index` has the requested durability.

@@ -363,7 +363,7 @@ fn all_rpc_paths() -> BTreeSet<String> {
     paths
 }
 
-async fn start_store() -> Tripod {
+pub(super) async fn start_store() -> Tripod {
     let store = Tripod::builder()
         .in_memory()
         .configure(|config| {
@@ -388,7 +388,7 @@ async fn start_store() -> Tripod {
     store
 }
 
-fn new_rpc(store: &Tripod) -> Rpc {
+pub(super) fn new_rpc(store: &Tripod) -> Rpc {
     let options = Options {
         slow_request: Duration::MAX,
         watch_progress_interval: Duration::from_secs(600),

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use prost::{
     Message as _,
     encoding::{self, DecodeContext, WireType},
@@ -82,13 +83,16 @@ pub(super) async fn range_stream(
     Ok(())
 }
 
-pub(super) async fn put(
+/// Not an `async fn`, whose future would hold one more copy of the request.
+pub(super) fn put(
     client: &Client,
     request: pb::PutRequest,
     _size: usize,
-) -> Result<pb::PutResponse, Status> {
-    let (head, response) = client.put(convert::put(request)).await?;
-    Ok(convert::put_response(header(head), response))
+) -> impl Future<Output = Result<pb::PutResponse, Status>> {
+    client.put(convert::put(request)).map(|result| {
+        let (head, response) = result?;
+        Ok(convert::put_response(header(head), response))
+    })
 }
 
 pub(super) async fn delete_range(

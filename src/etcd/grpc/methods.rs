@@ -225,4 +225,14 @@ mod tests {
         }
         assert!(find("/etcdserverpb.KV/Nope").is_none());
     }
+
+    /// mimalloc takes a slower path for over 1 KiB, and every put allocates this future.
+    #[tokio::test]
+    async fn future_of_a_put_is_small() {
+        use super::super::{Services as _, auth_tests};
+        let store = auth_tests::start_store().await;
+        let rpc = auth_tests::new_rpc(&store);
+        let call = rpc.unary("/etcdserverpb.KV/Put", Bytes::new(), CallContext::default());
+        assert!(size_of_val(&*call) <= 1024, "{} bytes", size_of_val(&*call));
+    }
 }
