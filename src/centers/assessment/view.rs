@@ -72,13 +72,8 @@ impl<'a> View<'a> {
             other.epoch == report.epoch && ids.len() > 1 && ids.contains(&report.member_id)
         };
         let is_alone = report.is_leader() && ids(report) == [report.member_id];
-        let replaces_it = |other: &MemberReport| {
-            other.cluster == report.cluster
-                && ![0, other.cluster_id].contains(&report.cluster_id)
-                && report.restored_us.is_some_and(|own| other.restored_us > Some(own))
-        };
         self.is_from_other_manifest(report)
-            || self.reports().any(replaces_it)
+            || self.reports().any(|other| report.predates_restore_of(other))
             || is_alone && self.reports().any(counts_on_it)
     }
 

@@ -153,6 +153,18 @@ impl MemberReport {
         self.leader() == Some(self.member_id)
     }
 
+    /// Returns the highest epoch that this member knows to have started, or to be decided.
+    pub(crate) fn decided_epoch(&self) -> u64 {
+        self.newest_epoch.max(self.decision.as_ref().map_or(0, |decision| decision.epoch))
+    }
+
+    /// Returns whether this member has data from before the restore that `other` is part of.
+    pub(crate) fn predates_restore_of(&self, other: &Self) -> bool {
+        other.cluster == self.cluster
+            && ![0, other.cluster_id].contains(&self.cluster_id)
+            && self.restored_us.is_some_and(|own| other.restored_us > Some(own))
+    }
+
     /// Returns whether this member has stopped for a newer epoch, or is about to.
     #[must_use]
     pub fn is_fenced(&self) -> bool {

@@ -182,6 +182,9 @@ pub enum Cause {
         members[0], members[1], ids[0], ids[1]
     )]
     DifferentClusters { members: [String; 2], ids: [u64; 2] },
+    /// This member has data from before the cluster was restored.
+    #[error("{0} has data from before the cluster was restored from a backup; stop it")]
+    PredatesRestore(String),
     /// Too few remote members are available. [`DataLoss::Accept`](super::DataLoss) overrides this.
     #[error(
         "{0}, so writes made with site durability could be lost; start the other remote members, \

@@ -34,11 +34,6 @@ pub struct FailbackPlan<'a> {
     without: Vec<String>,
 }
 
-/// Returns the highest epoch that `member` knows to have started, or to be decided.
-fn newest_epoch(member: &MemberReport) -> u64 {
-    member.newest_epoch.max(member.decision.as_ref().map_or(0, |decision| decision.epoch))
-}
-
 impl Coordinator {
     /// Checks that the cluster can return to the manifest's layout, after a promotion, after a member
     /// has lost its data, or after its voters were changed by hand. Waits up to ten seconds for
@@ -94,7 +89,7 @@ impl Coordinator {
         let leader = survey.leader().ok_or(Cause::NoLeader)?;
         let cluster = Cluster::new(self, leader);
         for report in &survey.reports {
-            let (member, epoch) = (report.name.clone(), newest_epoch(report));
+            let (member, epoch) = (report.name.clone(), report.decided_epoch());
             if epoch > leader.epoch {
                 return Err(Cause::NewerEpoch { member, epoch });
             }
@@ -147,10 +142,10 @@ impl Coordinator {
         // Epochs start again at a restore, so those of older data say nothing about this cluster.
         let restored_us = waiting.iter().filter_map(|member| member.restored_us).max().unwrap_or(0);
         let knows_promotion = |member: &&MemberReport| {
-            member.restored_us.is_none_or(|us| us >= restored_us) && newest_epoch(member) > epoch
+            member.restored_us.is_none_or(|us| us >= restored_us) && member.decided_epoch() > epoch
         };
         if let Some(report) = survey.reports.iter().find(knows_promotion) {
-            let (member, epoch) = (report.name.clone(), newest_epoch(report));
+            let (member, epoch) = (report.name.clone(), report.decided_epoch());
             return Err(Start.refused(Cause::WasPromoted { member, epoch }));
         }
         for MemberReport { name, .. } in waiting {

@@ -509,6 +509,10 @@ fn check(
         return Err(Cause::HasLeader(member.name.clone()));
     }
     for member in reports.iter().filter(|member| member.has_data) {
+        // Epochs start again at a restore, so a log from before it could pass for the best one.
+        if reports.iter().any(|other| member.predates_restore_of(other)) {
+            return Err(Cause::PredatesRestore(member.name.clone()));
+        }
         let is_foreign = |other: &&MemberReport| {
             member.epoch == other.epoch && member.cluster_id != other.cluster_id
         };
@@ -535,4 +539,28 @@ fn unusable(sites: Sites<'_>, member: &MemberReport, before: &[MemberReport]) ->
 
 fn names(members: &[MemberReport]) -> Vec<String> {
     members.iter().map(|member| member.name.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_from_before_a_restore_is_refused_whatever_its_epoch() {
+        let member = |name: &str, epoch, restored_us| MemberReport {
+            name: name.to_owned(),
+            has_data: true,
+            cluster_id: 1 + restored_us,
+            restored_us: Some(restored_us),
+            epoch,
+            ..MemberReport::default()
+        };
+        let sites = Sites { primary: "east", remote_members: 3 };
+        let mut survey = Survey::default();
+        survey.reports.extend([member("r1", 0, 5), member("r2", 0, 5)]);
+        assert_eq!(check(sites, &survey, DataLoss::Refuse), Ok(None));
+        survey.reports.push(member("r3", 2, 0));
+        let refusal = Cause::PredatesRestore("r3".to_owned());
+        assert_eq!(check(sites, &survey, DataLoss::Accept), Err(refusal));
+    }
 }
