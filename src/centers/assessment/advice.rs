@@ -16,7 +16,7 @@ use crate::centers::{
         promotion::{Shortfall, Sites, check_remote},
         switchover::may_promote_primary,
     },
-    recovery::MemberReport,
+    recovery::{MemberReport, Phase},
 };
 
 /// A command and the reason to run it.
@@ -264,7 +264,9 @@ fn restore_quorum(view: &View<'_>) -> NextStep {
         && view.names(MemberState::Fenced).is_empty()
         && !has_witness;
     match promote {
-        Some(command) if view.pending_epoch().is_some() => end_promotion(view, command),
+        Some(command) if view.pending_epoch().is_some() => {
+            end_promotion(view, command, has_witness)
+        }
         Some(command) if view.is_primary_site_lost() && view.promoted_site().is_none() => {
             step(promotion_reason(view), command)
         }
@@ -312,7 +314,11 @@ fn find_lost_disks(view: &View<'_>) -> Option<NextStep> {
 /// Returns the step for an interrupted promotion, while the old cluster has no leader.
 ///
 /// Once all members respond, no other one can return to help. The step must then work as it is.
-fn end_promotion(view: &View<'_>, promote: String) -> NextStep {
+fn end_promotion(view: &View<'_>, promote: String, has_witness: bool) -> NextStep {
+    let foreign = view.names(MemberState::Foreign);
+    if !foreign.is_empty() {
+        return stop(&foreign);
+    }
     let resume = "Unless the promotion is still running, resume it.";
     let Err(shortfall) = check_promotion(view) else { return step(resume, promote) };
     if view.reachable().count() < view.members.len() {
@@ -323,42 +329,59 @@ fn end_promotion(view: &View<'_>, promote: String) -> NextStep {
         }
         return step(reason, promote);
     }
-    let knows_decision =
-        |report: &MemberReport| report.decision.is_some() || Some(report.newest_epoch) > view.epoch;
-    let obstacle = match view.reports().any(knows_decision) {
+    let waiting = || view.reports().filter(|it| it.phase == Phase::Waiting && it.has_data);
+    let epoch = waiting().map(|report| report.epoch).max().or(view.epoch);
+    let obstacle = match view.reports().any(|report| Some(report.decided_epoch()) > epoch) {
         true => Some("it may have been decided"),
-        false => needs_fenced_voters(view)
-            .then_some("the primary site has too few unfenced voters for a quorum"),
+        false => needs_fenced_voters(view).then_some("too few unfenced voters remain for a quorum"),
     };
-    if let Some(obstacle) = obstacle {
-        let reason = format!(
-            "The promotion refuses to finish, because {shortfall}. It cannot be abandoned either, \
-             because {obstacle}. Unless it is still running or you can mount a missing disk, add \
-             --accept-data-loss, which may lose site writes."
-        );
-        return step(reason, promote);
+    match obstacle {
+        Some(obstacle) if !has_remote_data(view) => step(
+            format!(
+                "The promotion cannot finish, because no remote member has its data. It cannot be \
+                 abandoned either, because {obstacle}. Mount the missing disks. Otherwise, restore a \
+                 snapshot of an intact member, or a backup (docs/runbooks/restore.md)."
+            ),
+            "lsblk --fs",
+        ),
+        Some(obstacle) => step(
+            format!(
+                "The promotion refuses to finish, because {shortfall}. It cannot be abandoned either, \
+                 because {obstacle}. Unless it is still running or you can mount a missing disk, add \
+                 --accept-data-loss, which may lose site writes."
+            ),
+            promote,
+        ),
+        None if waiting().next().is_none() => check_network(view),
+        None => {
+            let mut reason = format!(
+                "The promotion cannot finish safely, because {shortfall}. Unless it is still running, \
+                 abandon it: start the primary site, and then fail back."
+            );
+            if !has_witness {
+                reason += " But if remote disks are only missing, mount them instead. They may hold a \
+                           promoted cluster, whose return would discard all writes made meanwhile.";
+            }
+            step(reason, center_command(view, "start --without-remote"))
+        }
     }
-    if view.at_primary_site().all(|member| member.state != MemberState::Waiting) {
-        return check_network(view);
-    }
-    let reason = format!(
-        "The promotion cannot finish safely, because {shortfall}. Unless it is still running or you \
-         can mount a missing disk, abandon it: start the primary site, and then fail back."
-    );
-    step(reason, center_command(view, "start --without-remote"))
+}
+
+fn has_remote_data(view: &View<'_>) -> bool {
+    view.reports().any(|it| it.site != view.observations.primary_site && it.has_data)
 }
 
 /// Returns whether the old cluster has no quorum without its fenced members. All members respond.
 fn needs_fenced_voters(view: &View<'_>) -> bool {
-    let logs = view.reports().filter_map(|report| report.log.as_ref());
-    let ids = logs.max_by_key(|log| (log.epoch, log.last)).map_or(&[][..], |log| &log.voters);
-    let mut voters: Vec<_> =
-        view.reports().filter(|it| it.has_data && ids.contains(&it.member_id)).collect();
-    // A failback has replaced voters since the fence, and only the primary site's remain for certain.
-    if voters.is_empty() || voters.len() < ids.len() {
-        voters = view.reports().filter(|it| it.site == view.observations.primary_site).collect();
+    let intact = || view.reports().filter(|report| report.has_data);
+    let best = intact().filter_map(|it| it.log.as_ref()).max_by_key(|log| (log.epoch, log.last));
+    let mut voters = best.map(|log| log.voters.clone()).unwrap_or_default();
+    if voters.is_empty() {
+        let primary = view.reports().filter(|it| it.site == view.observations.primary_site);
+        voters.extend(primary.map(|report| report.member_id));
     }
-    voters.iter().filter(|it| it.has_data && !it.is_fenced()).count() < majority(voters.len())
+    let unfenced = intact().filter(|it| !it.is_fenced() && voters.contains(&it.member_id));
+    unfenced.count() < majority(voters.len())
 }
 
 /// Returns why `promote` would refuse to run without accepting the loss of data.

@@ -276,9 +276,12 @@ fn promotion_that_cannot_finish_is_abandoned() {
     assert_eq!(next(with_voters("p1 d1 r1")), "tripod center start --without-remote");
     assert_eq!(next(with_voters("p1 d1 r1 r3")), format!("{promote}, forced"));
     assert_eq!(next(with_voters("p1 d1 r1 r3").down("p2")), promote, "p2 may know more");
+    let wiped = with_voters("p1 p2 d1 d2 r1").edit("p1 p2", |report| report.has_data = false);
+    assert_eq!(next(wiped), format!("{promote}, forced"));
     let forgotten = stuck.clone().edit("r1", |report| report.has_data = false);
     assert_eq!(next(forgotten.clone()), "tripod center start --without-remote");
-    assert!(assess(&forgotten).next.unwrap().reason.contains("mount a missing disk"));
+    let warns = |it| assess(it).next.unwrap().reason.contains("may hold a promoted cluster");
+    assert!(warns(&forgotten) && !warns(&stuck));
     assert_eq!(next(forgotten.clone().fence("p1", 0)), "tripod center start --without-remote");
     assert_eq!(next(forgotten.clone().fence("p1 d1", 0)), format!("{promote}, forced"));
     let wiped = forgotten.clone().edit("p1 d1", |report| report.has_data = false);
@@ -287,6 +290,10 @@ fn promotion_that_cannot_finish_is_abandoned() {
     assert_eq!(next(started), "tripod center status", "the primary site can elect a leader");
     let all_fenced = forgotten.fence(PRIMARY, 0);
     assert_eq!(next(all_fenced.clone()), format!("{promote}, forced"));
+    assert_eq!(next(all_fenced.clone().edit("r3", |it| it.has_data = false)), "lsblk --fs");
+    let restored = all_fenced.clone().edit("p1 p2 d1 d2 r1 r2", |it| it.restored_us = Some(1));
+    let restored = restored.edit("r3", |it| (it.restored_us, it.cluster_id) = (Some(0), 9));
+    assert_eq!(next(restored), "systemctl stop tripod", "r3 has data from before a restore");
     assert_eq!(next(all_fenced.hide("r2")), promote, "r2 may have its data");
     assert!(assess(&stuck.clone().down("p2")).next.unwrap().reason.contains("start those of p2"));
     let decision = crate::centers::recovery::Decision { epoch: 1, ..Default::default() };
