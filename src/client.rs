@@ -5,6 +5,7 @@
 //! [`Client`], so the semantics are the same. Each front-end thread has a client with its own
 //! submitter, so one wakeup delivers many responses.
 
+mod admission;
 mod auth;
 mod budget;
 mod certificates;
@@ -56,9 +57,7 @@ pub use tripod_storage::prefix_end;
 use tripod_storage::{
     Rejected, Revision,
     auth::{AccessRequest, Caller},
-    command::{
-        AlarmAction, AlarmKind, Command, Compact, Put, PutResponse, Range, RangeResponse, Response,
-    },
+    command::{Command, Compact, Put, PutResponse, Range, RangeResponse, Response},
     engine::Engine,
     mvcc::validate,
 };
@@ -501,62 +500,6 @@ impl Client {
         let Identity { cluster_id, member_id, .. } = *self.identity;
         let (revision, raft_term) = (applied.revision, self.node.client_term(term));
         Ok((Header { cluster_id, member_id, revision, raft_term, durability }, response))
-    }
-
-    /// Checks the permissions and limits that keep `command` out of the log, and attaches its caller.
-    async fn admit(&self, command: &mut Command) -> Result<(), Error> {
-        let over_quota = self.is_over_quota(command);
-        let is_plain_put = matches!(command, Command::Put(Put { lease: 0, .. }));
-        self.attach_caller(command).await?;
-        // The leader rejects a write that has a quota of its own, and raises no alarm.
-        if over_quota && !self.node.state().read().has_quota(command) {
-            return Err(Box::pin(self.raise_no_space()).await);
-        }
-        if !is_plain_put && self.check_delete_limit(command).is_err() {
-            // This member may not have applied the caller's earlier deletes yet.
-            Box::pin(self.submitter.read_index()).await?;
-            self.check_delete_limit(command).map_err(|rejected| self.metrics.rejected(rejected))?;
-        }
-        Ok(())
-    }
-
-    /// Fails if `command` would exceed the quota, or if a NOSPACE or CORRUPT alarm is active.
-    async fn check_alarms(&self, command: &Command) -> Result<(), Error> {
-        if self.is_over_quota(command) {
-            return Err(self.metrics.rejected(Rejected::NoSpace));
-        }
-        let alarms = self.node.state().read().alarms();
-        let is_raised = |kind| alarms.iter().any(|(_, raised)| *raised == kind);
-        if is_raised(AlarmKind::Corrupt) {
-            return Err(Rejected::Corrupt.into());
-        }
-        if is_raised(AlarmKind::NoSpace) {
-            return Err(self.metrics.rejected(Rejected::NoSpace));
-        }
-        Ok(())
-    }
-
-    fn check_delete_limit(&self, command: &Command) -> Result<(), Rejected> {
-        match self.limits.max_delete_keys {
-            0 => Ok(()),
-            keys_max => self.node.state().read().check_delete_limit(command, keys_max),
-        }
-    }
-
-    fn is_over_quota(&self, command: &Command) -> bool {
-        let cost_bytes = validate::quota_cost_bytes(command);
-        cost_bytes > 0 && self.node.state().read().is_over_quota(cost_bytes)
-    }
-
-    /// Raises the cluster-wide NOSPACE alarm and returns the error for the request.
-    async fn raise_no_space(&self) -> Error {
-        let (action, member_id) = (AlarmAction::Activate, self.identity.member_id);
-        let alarm = Command::Alarm { action, member_id, alarm: AlarmKind::NoSpace };
-        if let Err(error) = self.propose_as_system(alarm).await {
-            return error;
-        }
-        tracing::warn!(member_id, "database space exceeded; raised NOSPACE alarm");
-        self.metrics.rejected(Rejected::NoSpace)
     }
 
     fn check_not_learner(&self) -> Result<(), Error> {
