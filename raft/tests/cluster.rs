@@ -765,10 +765,11 @@ async fn tcp_cluster_survives_leader_crash_and_restart() {
         node.propose(put(&format!("from-{id}"), "x")).await.unwrap();
     }
     nodes.remove(&leader).unwrap().kill().await;
-    let started = tokio::time::Instant::now();
     let survivor = nodes.values().next().unwrap().clone();
+    // An earlier write could use the connection to the old leader before the survivor sees it
+    // close, and its outcome would be unknown.
+    eventually("a new leader", || survivor.leader().filter(|new| *new != leader)).await;
     survivor.propose(put("after", "x")).await.unwrap();
-    eprintln!("writes resumed after {:?}", started.elapsed());
     drop(survivor);
     for node in std::mem::take(&mut nodes).into_values() {
         node.shutdown().await;
