@@ -118,6 +118,20 @@ proptest! {
     }
 
     #[test]
+    fn accepts_valid_histories_with_unobserved_revisions(seed: u64, from in 2_i64..80, count in 1_i64..9) {
+        let mut history = valid_history(seed, 300);
+        let gap = from..=from + count - 1;
+        history.changes.retain(|change| !gap.contains(&change.revision));
+        for Operation { outcome, .. } in &mut history.operations {
+            if matches!(outcome, Outcome::Completed { revision, .. } if gap.contains(revision)) {
+                *outcome = Outcome::Unknown;
+            }
+        }
+        history.unobserved.push(gap);
+        prop_assert_eq!(check(&history, INITIAL_REVISION).err(), None);
+    }
+
+    #[test]
     fn detects_stale_reads(seed: u64) {
         let mut history = valid_history(seed, 300);
         // Pick a read that started after a change to its key was acknowledged and was served at
@@ -287,6 +301,26 @@ fn detects_injected_violations() {
 
 fn completed(revision: i64, observed: Observed) -> Outcome {
     Outcome::Completed { revision, observed }
+}
+
+#[test]
+fn unobserved_revisions_explain_only_what_they_can_have_written() {
+    let is_valid = |values: &[Option<Pair>]| {
+        let mut history = History { unobserved: vec![4..=5], ..small_history() };
+        for value in values {
+            let outcome = completed(5, Observed::Value(value.clone()));
+            history.operations.push(Operation { outcome, ..history.operations[2].clone() });
+        }
+        check(&history, INITIAL_REVISION).is_ok()
+    };
+    let [stale, last, unseen] =
+        [pair("a", 2, 2, 1), pair("b", 2, 3, 2), pair("c", 2, 5, 3)].map(Some);
+    for value in [&None, &last, &unseen] {
+        assert!(is_valid(&[value.clone(), value.clone()]), "{value:?}");
+    }
+    assert!(!is_valid(&[stale]), "it was overwritten before those revisions");
+    assert!(!is_valid(&[Some(pair("c", 2, 6, 3))]), "it was written after them");
+    assert!(!is_valid(&[last, unseen]), "the first read has revealed the state");
 }
 
 #[test]

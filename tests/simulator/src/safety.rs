@@ -3,7 +3,7 @@
 //! A promotion starts a cluster with a new ID, whose history shares a prefix with the old one's.
 //! Each such history must be linearizable by itself.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use tripod_storage::apply::REVISION_JUMP;
 use tripod_test_support::{
@@ -89,12 +89,14 @@ impl Cluster {
         self.forks.iter().map(|fork| (*fork, fork + REVISION_JUMP))
     }
 
-    /// Returns false if a promotion took over entries that no member was seen to apply.
-    fn is_complete(&self) -> bool {
-        let is_seen = |fork: &i64| {
-            self.revisions.contains_key(fork) || self.jumps().any(|(_, to)| to == *fork)
+    /// Returns the revisions that promotions took over, and no member was seen to apply.
+    fn unobserved(&self) -> Vec<RangeInclusive<i64>> {
+        let before = |fork: &i64| {
+            let seen = self.revisions.range(..=fork).next_back().map_or(1, |(it, _)| *it);
+            let jumps = self.jumps().map(|(_, to)| to).filter(|to| to <= fork);
+            jumps.fold(seen, i64::max) + 1..=*fork
         };
-        self.forks.iter().all(|fork| *fork == 1 || is_seen(fork))
+        self.forks.iter().map(before).filter(|revisions| !revisions.is_empty()).collect()
     }
 
     fn changes(&self) -> impl Iterator<Item = &Change> {
@@ -245,12 +247,11 @@ pub(crate) fn check(mut cluster_id: Option<u64>) {
         record.clusters[index].revisions.extend(inherited);
     }
     for cluster in &record.clusters {
-        if cluster.is_complete() {
-            check_linearizable(&record, cluster, Some(cluster.id) == cluster_id);
-            check_watches(&record, cluster);
-        } else {
-            world::count("histories not checked");
+        if !cluster.unobserved().is_empty() {
+            world::count("histories checked across unobserved revisions");
         }
+        check_linearizable(&record, cluster, Some(cluster.id) == cluster_id);
+        check_watches(&record, cluster);
         check_leases(&record, cluster);
     }
     check_locks(&record);
@@ -260,7 +261,8 @@ pub(crate) fn check(mut cluster_id: Option<u64>) {
 }
 
 fn check_linearizable(record: &Record, cluster: &Cluster, remains: bool) {
-    let mut history = History { jumps: cluster.jumps().collect(), ..History::default() };
+    let (jumps, unobserved) = (cluster.jumps().collect(), cluster.unobserved());
+    let mut history = History { jumps, unobserved, ..History::default() };
     for Request { operation, served_by } in &record.requests {
         // The last responses of a lost cluster may be for revisions that were never observed.
         let is_known = served_by.is_some_and(|serving| serving.cluster_id == cluster.id)
@@ -294,8 +296,12 @@ fn check_linearizable(record: &Record, cluster: &Cluster, remains: bool) {
 
 fn check_watches(record: &Record, cluster: &Cluster) {
     let (mut state, mut events) = (BTreeMap::new(), Vec::new());
+    let unobserved = cluster.unobserved();
     for change in cluster.changes().filter(|change| change.key.starts_with("key/")) {
-        events.push((change, state.insert(&change.key, change.pair.as_ref()).flatten()));
+        let previous = state.insert(&change.key, change);
+        let since = previous.map_or(1, |it| it.revision)..change.revision;
+        let is_known = !unobserved.iter().any(|gap| since.contains(gap.end()));
+        events.push((change, is_known.then(|| previous.and_then(|it| it.pair.as_ref()))));
     }
     let checked =
         record.watched.iter().filter(|it| it.cluster_id == cluster.id && it.to <= cluster.last());
@@ -306,7 +312,8 @@ fn check_watches(record: &Record, cluster: &Cluster) {
             && expected.iter().zip(received).all(|((change, previous), (got, got_previous))| {
                 // As in etcd, there is no previous pair once it has been compacted.
                 let is_compacted = got_previous.is_none() && change.revision <= record.compacted;
-                *change == got && (*previous == got_previous.as_ref() || is_compacted)
+                *change == got
+                    && (previous.is_none_or(|it| it == got_previous.as_ref()) || is_compacted)
             });
         if !is_equal {
             let (expected, received) =

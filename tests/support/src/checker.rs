@@ -11,8 +11,14 @@
 //!
 //! A server that misreports revisions consistently would pass, so responses are also checked
 //! against the `mod_revision`, `create_revision` and `version` of the replayed pairs.
+//!
+//! Unobserved revisions may have changed any key. The first read or change of a key after them
+//! reveals its state, and all later ones are checked against that.
 
-use std::{collections::HashMap, fmt};
+use std::{
+    collections::{HashMap, HashSet},
+    fmt,
+};
 
 use crate::history::{Action, Change, History, Observed, Operation, Outcome, Pair};
 
@@ -61,7 +67,7 @@ pub struct Summary {
 
 /// Checks a history of a store that was empty at `first_revision`.
 ///
-/// `changes` must hold every change after `first_revision`.
+/// `changes` must hold every change after `first_revision`, except in `unobserved` revisions.
 ///
 /// # Errors
 /// Returns the first violations if the history is not linearizable.
@@ -84,6 +90,8 @@ struct Checker<'a> {
     history: &'a History,
     revision: i64,
     state: HashMap<&'a str, &'a Pair>,
+    /// The keys whose state is known again since the last unobserved revisions, if there were any.
+    revealed: Option<HashSet<&'a str>>,
     /// Acknowledged writes by revision.
     writers: HashMap<i64, &'a Operation>,
     /// Acknowledged reads, by revision, newest first: popped while replaying.
@@ -104,6 +112,7 @@ impl<'a> Checker<'a> {
             history,
             revision: first_revision,
             state: HashMap::new(),
+            revealed: None,
             writers: HashMap::new(),
             readers: Vec::new(),
             unknown_writes: HashMap::new(),
@@ -158,14 +167,13 @@ impl<'a> Checker<'a> {
             }
             self.revision = revision;
             for change in changes {
-                self.check_counters(change);
+                if self.is_known(&change.key) {
+                    self.check_counters(change);
+                }
                 self.check_change(change);
             }
             for change in changes {
-                match &change.pair {
-                    Some(pair) => self.state.insert(&change.key, pair),
-                    None => self.state.remove(change.key.as_str()),
-                };
+                self.reveal(&change.key, change.pair.as_ref());
             }
             self.check_reads_and_jump();
         }
@@ -176,6 +184,35 @@ impl<'a> Checker<'a> {
             let operation = format!("{operation:?}");
             self.violations.push(Violation::NeverReached { operation, last });
         }
+    }
+
+    fn is_known(&self, key: &str) -> bool {
+        self.revealed.as_ref().is_none_or(|keys| keys.contains(key))
+    }
+
+    fn reveal(&mut self, key: &'a str, pair: Option<&'a Pair>) {
+        if let Some(keys) = &mut self.revealed {
+            keys.insert(key);
+        }
+        match pair {
+            Some(pair) => self.state.insert(key, pair),
+            None => self.state.remove(key),
+        };
+    }
+
+    /// Takes the state of an unknown key from a read, if the unobserved revisions can explain it.
+    fn learn(&mut self, read: &'a Operation) {
+        let key = read.action.key();
+        let pair = match &read.outcome {
+            Outcome::Completed { observed: Observed::Value(pair), .. } => pair.as_ref(),
+            _ => None,
+        };
+        let last = self.state.get(key).copied();
+        let is_explained = pair.is_none_or(|pair| {
+            let is_newer = last.is_none_or(|last| last.mod_revision < pair.mod_revision);
+            is_newer && self.history.unobserved.iter().any(|it| it.contains(&pair.mod_revision))
+        });
+        self.reveal(key, if is_explained { pair } else { last });
     }
 
     /// Checks that a pair's revisions and version follow from the previous pair.
@@ -238,14 +275,21 @@ impl<'a> Checker<'a> {
             Outcome::Completed { observed: Observed::Deleted(count), .. } => *count == 1,
             _ => true,
         };
-        condition && response_matches
+        !self.is_known(operation.action.key()) || condition && response_matches
     }
 
     fn check_reads_and_jump(&mut self) {
         self.check_reads();
-        while let Some((_, to)) = self.history.jumps.iter().find(|(from, _)| *from == self.revision)
-        {
-            self.revision = *to;
+        let History { jumps, unobserved, .. } = self.history;
+        loop {
+            if let Some((_, to)) = jumps.iter().find(|(from, _)| *from == self.revision) {
+                self.revision = *to;
+            } else if let Some(gap) = unobserved.iter().find(|it| *it.start() == self.revision + 1)
+            {
+                (self.revision, self.revealed) = (*gap.end(), Some(HashSet::new()));
+            } else {
+                return;
+            }
             self.check_reads();
         }
     }
@@ -255,6 +299,9 @@ impl<'a> Checker<'a> {
         while let Some(operation) =
             self.readers.pop_if(|next| response_revision(next) <= self.revision)
         {
+            if !self.is_known(operation.action.key()) {
+                self.learn(operation);
+            }
             let state = self.state.get(operation.action.key()).copied();
             let matches = match (&operation.action, &operation.outcome) {
                 _ if response_revision(operation) < self.revision => false,

@@ -43,7 +43,7 @@ pub async fn verify(
         ensure!(actual == expected, "{} differs from its history at {last}", member.name);
     }
     let history =
-        History { operations: load.operations(), changes: changes.clone(), jumps: Vec::new() };
+        History { operations: load.operations(), changes: changes.clone(), ..History::default() };
     checker::check(&history, first).map_err(|violations| {
         let lines: Vec<String> = violations.iter().map(ToString::to_string).collect();
         anyhow::anyhow!("not linearizable:\n{}", lines.join("\n"))

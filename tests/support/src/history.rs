@@ -1,6 +1,7 @@
 //! The history of client requests and responses, shared by all consistency tests.
 
 use std::{
+    ops::RangeInclusive,
     sync::Mutex,
     time::{Duration, Instant},
 };
@@ -126,6 +127,9 @@ pub struct History {
     pub changes: Vec<Change>,
     /// The revisions before and after each promotion, which skips those in between.
     pub jumps: Vec<(i64, i64)>,
+    /// The revisions that a promotion took over although nobody saw their changes. No operation
+    /// has completed at them.
+    pub unobserved: Vec<RangeInclusive<i64>>,
 }
 
 /// Collects operations from many tasks on one clock.
