@@ -45,7 +45,11 @@ async fn interrupt(
     random: &mut Random,
 ) {
     let steps_max = 1 + random.weighted(&[35, 25, 15, 10, 5, 5, 5]);
-    if !operator::run(command, machine, COMMAND_TIME_MAX, steps_max).await {
+    let kills = || world::with(|world| world.figures.get("killed command").copied());
+    let before = kills();
+    operator::run(command, machine, COMMAND_TIME_MAX, steps_max).await;
+    // A command that refuses has not been interrupted.
+    if kills() > before {
         world::count(figure);
     }
     let (all, remote) = (scenario().all_members(), scenario().remote_site());
