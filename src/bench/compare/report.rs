@@ -173,9 +173,9 @@ impl Report {
             text.push_str(&format!("{side}: {version}\n"));
         }
         text.push_str(&format!(
-            "{} round(s) of {} s, medians; ratio = candidate / etcd, median (min-max)\n\
+            "{} round(s) of {} s, medians; ratio = candidate / {}, median (min-max)\n\
              command: {}\n",
-            self.rounds, self.seconds, environment.command
+            self.rounds, self.seconds, self.reference, environment.command
         ));
         if environment.is_memory_backed() {
             text.push_str(
