@@ -153,10 +153,7 @@ impl Promise {
 /// that an interrupted promotion resumes, or else the next.
 #[must_use]
 pub fn next_epoch(members: &[MemberReport]) -> u64 {
-    let lowest = |member: &MemberReport| {
-        let decided = member.decision.as_ref().map_or(0, |decision| decision.epoch);
-        member.fenced_epoch.max(member.newest_epoch.max(decided) + 1)
-    };
+    let lowest = |member: &MemberReport| member.fenced_epoch.max(member.decided_epoch() + 1);
     members.iter().map(lowest).max().unwrap_or(1)
 }
 
