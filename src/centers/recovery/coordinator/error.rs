@@ -183,7 +183,10 @@ pub enum Cause {
     )]
     DifferentClusters { members: [String; 2], ids: [u64; 2] },
     /// This member has data from before the cluster was restored.
-    #[error("{0} has data from before the cluster was restored from a backup; stop it")]
+    #[error(
+        "{0} has data from before the cluster was restored from a backup; stop it, move its data \
+         directory aside and start it again"
+    )]
     PredatesRestore(String),
     /// Too few remote members are available. [`DataLoss::Accept`](super::DataLoss) overrides this.
     #[error(

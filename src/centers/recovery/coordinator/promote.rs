@@ -492,6 +492,14 @@ fn check(
     survey: &Survey,
     data_loss: DataLoss,
 ) -> Result<Option<Shortfall>, Cause> {
+    let reports = &survey.reports[..];
+    // Epochs start again at a restore, so a log or a leader from before it could pass for the newest.
+    let is_outdated = |member: &&MemberReport| {
+        member.has_data && reports.iter().any(|other| member.predates_restore_of(other))
+    };
+    if let Some(member) = reports.iter().find(is_outdated) {
+        return Err(Cause::PredatesRestore(member.name.clone()));
+    }
     if let Some(leader) = promoted_leader(survey) {
         // During a switchover, another operator may have chosen the other site.
         if leader.raft.as_ref().and_then(|raft| raft.promoted_site()) == Some(sites.primary) {
@@ -499,7 +507,6 @@ fn check(
         }
         return Ok(None);
     }
-    let reports = &survey.reports[..];
     let remote = || reports.iter().filter(|member| sites.is_remote(member) && member.has_data);
     remote().next().ok_or(Cause::NoRemoteMember)?;
     let has_leader = |member: &&MemberReport| sites.is_remote(member) && member.leader().is_some();
@@ -509,10 +516,6 @@ fn check(
         return Err(Cause::HasLeader(member.name.clone()));
     }
     for member in reports.iter().filter(|member| member.has_data) {
-        // Epochs start again at a restore, so a log from before it could pass for the best one.
-        if reports.iter().any(|other| member.predates_restore_of(other)) {
-            return Err(Cause::PredatesRestore(member.name.clone()));
-        }
         let is_foreign = |other: &&MemberReport| {
             member.epoch == other.epoch && member.cluster_id != other.cluster_id
         };
@@ -543,7 +546,10 @@ fn names(members: &[MemberReport]) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use tripod_storage::apply::Promotion;
+
     use super::*;
+    use crate::centers::recovery::RaftReport;
 
     #[test]
     fn log_from_before_a_restore_is_refused_whatever_its_epoch() {
@@ -561,6 +567,11 @@ mod tests {
         assert_eq!(check(sites, &survey, DataLoss::Refuse), Ok(None));
         survey.reports.push(member("r3", 2, 0));
         let refusal = Cause::PredatesRestore("r3".to_owned());
-        assert_eq!(check(sites, &survey, DataLoss::Accept), Err(refusal));
+        assert_eq!(check(sites, &survey, DataLoss::Accept), Err(refusal.clone()));
+        let promotions = vec![Promotion { epoch: 2, site: "west".into(), ..Promotion::default() }];
+        let raft = RaftReport { leader: Some(0), promotions, ..RaftReport::default() };
+        survey.reports[2].raft = Some(raft);
+        assert!(promoted_leader(&survey).is_some());
+        assert_eq!(check(sites, &survey, DataLoss::Refuse), Err(refusal));
     }
 }
