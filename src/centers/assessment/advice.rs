@@ -41,7 +41,7 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
     problems
         .iter()
         .find_map(|problem| match problem.kind {
-            ProblemKind::SplitBrain => Some(stop(&diverging(view))),
+            ProblemKind::SplitBrain => Some(stop(view, &diverging(view))),
             ProblemKind::Diverged => Some(step(
                 "Compare the members. Then replace those that differ, as if they had lost their disks.",
                 "tripod ctl endpoint hashkv --cluster",
@@ -54,8 +54,8 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
             )),
             ProblemKind::Promoted => Some(fail_back(view, problems)),
             ProblemKind::Alarm => clear_alarm(view, problems),
-            ProblemKind::Foreign => Some(stop(&view.names(MemberState::Foreign))),
-            ProblemKind::StaleEpoch => Some(stop(&view.names(MemberState::StaleEpoch))),
+            ProblemKind::Foreign => Some(stop(view, &view.names(MemberState::Foreign))),
+            ProblemKind::StaleEpoch => Some(stop(view, &view.names(MemberState::StaleEpoch))),
             ProblemKind::Unreachable => check_unreachable(view),
             ProblemKind::LostData => Some(step(
                 "A member that has lost its data rejoins by itself, or its log says why not. If this persists, add it with a new ID.",
@@ -136,10 +136,25 @@ fn center_command(view: &View<'_>, args: &str) -> String {
     }
 }
 
-fn stop(names: &[&str]) -> NextStep {
+fn stop(view: &View<'_>, names: &[&str]) -> NextStep {
     let names = names.join(", ");
-    let reason = format!("Stop {names}, so that clients cannot use them. Their data is kept.");
+    let mut reason = format!("Stop {names}, so that clients cannot use them. Their data is kept.");
+    let outdated = missed_restore(view).join(", ");
+    if !outdated.is_empty() {
+        // A member that merely stays down would be taken for one that may still help.
+        reason += &format!(
+            " The data of {outdated} is from before a restore: move it aside, and start them again."
+        );
+    }
     step(reason, "systemctl stop tripod")
+}
+
+/// Returns the members that have data from before a restore of the others.
+fn missed_restore<'a>(view: &'a View<'_>) -> Vec<&'a str> {
+    let is_outdated = |report: &&MemberReport| {
+        report.has_data && view.reports().any(|other| report.predates_restore_of(other))
+    };
+    view.reports().filter(is_outdated).map(|report| report.name.as_str()).collect()
 }
 
 /// Returns the step for members that are fenced while the cluster has a leader.
@@ -250,6 +265,10 @@ fn promote_primary(view: &View<'_>) -> Option<NextStep> {
 
 /// Returns the step for a cluster without a leader.
 fn restore_quorum(view: &View<'_>) -> NextStep {
+    let outdated = missed_restore(view);
+    if !outdated.is_empty() {
+        return stop(view, &outdated);
+    }
     let is_own = |state| !matches!(state, MemberState::Unreachable | MemberState::Foreign);
     let remote_center = view.at_remote_site().find(|member| is_own(member.state));
     let promote =
@@ -317,7 +336,7 @@ fn find_lost_disks(view: &View<'_>) -> Option<NextStep> {
 fn end_promotion(view: &View<'_>, promote: String, has_witness: bool) -> NextStep {
     let foreign = view.names(MemberState::Foreign);
     if !foreign.is_empty() {
-        return stop(&foreign);
+        return stop(view, &foreign);
     }
     let resume = "Unless the promotion is still running, resume it.";
     let Err(shortfall) = check_promotion(view) else { return step(resume, promote) };

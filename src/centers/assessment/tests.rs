@@ -293,7 +293,11 @@ fn promotion_that_cannot_finish_is_abandoned() {
     assert_eq!(next(all_fenced.clone().edit("r3", |it| it.has_data = false)), "lsblk --fs");
     let restored = all_fenced.clone().edit("p1 p2 d1 d2 r1 r2", |it| it.restored_us = Some(1));
     let restored = restored.edit("r3", |it| (it.restored_us, it.cluster_id) = (Some(0), 9));
-    assert_eq!(next(restored), "systemctl stop tripod", "r3 has data from before a restore");
+    assert!(
+        assess(&restored).next.unwrap().reason.contains("r3 is from before a restore: move it")
+    );
+    let emptied = restored.edit("r3", |it| (it.has_data, it.cluster_id) = (false, 0));
+    assert_eq!(next(emptied), "lsblk --fs", "the advice goes on once r3 is empty");
     assert_eq!(next(all_fenced.hide("r2")), promote, "r2 may have its data");
     assert!(assess(&stuck.clone().down("p2")).next.unwrap().reason.contains("start those of p2"));
     let decision = crate::centers::recovery::Decision { epoch: 1, ..Default::default() };
@@ -375,6 +379,15 @@ fn cold_start_without_remote_site_suggests_the_override() {
     let cold = healthy().edit(PRIMARY, wait).leaderless().down("r2 r3");
     let states = "waiting waiting waiting waiting leaderless unreachable unreachable";
     check(&cold, Health::Unavailable, states, "tripod center start --without-remote");
+}
+
+#[test]
+fn member_that_missed_a_restore_is_emptied_before_a_promotion() {
+    let lost = healthy().edit(REMOTE, |it| it.restored_us = Some(1)).down(PRIMARY).leaderless();
+    let command = |it: &Observations| assess(it).next.unwrap().command;
+    assert_eq!(command(&lost), "tripod center promote remote");
+    let missed = lost.edit("r3", |it| (it.restored_us, it.cluster_id) = (Some(0), 9));
+    assert_eq!(command(&missed), "systemctl stop tripod");
 }
 
 #[test]
