@@ -15,7 +15,7 @@ use rustix::fs::{Timespec, Timestamps, UTIME_NOW};
 use tokio::sync::oneshot;
 
 use super::Recovery;
-use crate::{config::Config, server::MEMBER_DIR};
+use crate::{centers::recovery::Phase, config::Config, server::MEMBER_DIR};
 
 /// The pause between tests.
 const INTERVAL: Duration = Duration::from_secs(4);
@@ -23,6 +23,8 @@ const INTERVAL: Duration = Duration::from_secs(4);
 const SYNC_TIME_MAX: Duration = Duration::from_secs(5);
 /// With less space than this, even small files may fail.
 const FREE_BYTES_MIN: u64 = 1 << 20;
+/// The number of [`dirs`] that exist for as long as a member serves. A snapshot replaces the last.
+const PERMANENT_DIRS: usize = 2;
 
 /// The result of the last test.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,6 +33,8 @@ pub(super) struct DiskState {
     pub(super) free_bytes: Option<u64>,
     /// Why a disk cannot be written.
     pub(super) error: Option<String>,
+    /// The data directory or the log's, if it does not exist.
+    missing: Option<PathBuf>,
 }
 
 /// Runs until dropped.
@@ -51,20 +55,28 @@ pub(super) async fn monitor(recovery: Arc<Recovery>) {
     if let Err(error) = thread {
         return tracing::warn!(%error, "failed to start a thread; the disk is not tested");
     }
+    let is_serving = || recovery.state().phase == Phase::Serving;
     loop {
+        let was_serving = is_serving();
         let (sender, mut running) = oneshot::channel();
         let Ok(()) = requests.send(sender) else { return };
         let result = match tokio::time::timeout(SYNC_TIME_MAX, &mut running).await {
             Ok(result) => result,
             Err(_) => {
                 let error = format!("a sync has taken over {} s", SYNC_TIME_MAX.as_secs());
-                record(DiskState { free_bytes: None, error: Some(error) });
+                record(DiskState { error: Some(error), ..DiskState::default() });
                 // A disk that is always this slow must not look good in between.
                 let _ = running.await;
                 continue;
             }
         };
-        record(result.unwrap_or_default());
+        let mut state: DiskState = result.unwrap_or_default();
+        // Writes to deleted files succeed, but a restart would lose them.
+        if let Some(dir) = state.missing.as_ref().filter(|_| was_serving && is_serving()) {
+            let advice = "has been deleted or moved; put it back, or restart the member";
+            state.error = Some(format!("{} {advice}", dir.display()));
+        }
+        record(state);
         tokio::time::sleep(INTERVAL).await;
     }
 }
@@ -89,13 +101,21 @@ fn test(dirs: &[PathBuf]) -> DiskState {
         }
         io::Result::Ok(())
     };
-    let error = dirs.iter().find_map(|dir| {
-        let error = touch(dir).err().filter(|error| error.kind() != io::ErrorKind::NotFound)?;
-        Some(format!("{}: {error}", dir.display()))
+    let mut missing = None;
+    let error = dirs.iter().enumerate().find_map(|(index, dir)| {
+        let error = touch(dir).err()?;
+        if error.kind() != io::ErrorKind::NotFound {
+            return Some(format!("{}: {error}", dir.display()));
+        }
+        if index < PERMANENT_DIRS {
+            missing.get_or_insert_with(|| dir.clone());
+        }
+        None
     });
     let free_bytes = crate::fs::free_bytes(dirs);
     let is_full = free_bytes.is_some_and(|bytes| bytes < FREE_BYTES_MIN);
-    DiskState { free_bytes, error: error.or_else(|| is_full.then(|| "no space left".to_owned())) }
+    let error = error.or_else(|| is_full.then(|| "no space left".to_owned()));
+    DiskState { free_bytes, error, missing }
 }
 
 #[cfg(test)]
@@ -107,6 +127,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let state = test(&["missing", ""].map(|name| dir.path().join(name)));
         assert!(state.error.is_none() && state.free_bytes.is_some(), "{state:?}");
+        assert_eq!(state.missing, Some(dir.path().join("missing")));
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
         std::fs::write(dir.path().join("file"), "").unwrap();
         let error = test(&[dir.path().join("file/wal")]).error.unwrap();

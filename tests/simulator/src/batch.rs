@@ -65,7 +65,7 @@ pub(crate) fn main(arguments: &[String]) -> ExitCode {
                 .concat(),
                 false if are_in(director::STATUS_SEEDS) => crate::latent::EFFECTS
                     .into_iter()
-                    .chain(["status checks under faults"])
+                    .chain([crate::latent::DELETED, "status checks under faults"])
                     .collect(),
                 false if are_in(director::REPAIR_SEEDS) => crate::self_repair::EFFECTS.into(),
                 false if are_in(director::PROMOTION_SEEDS) => crate::interrupted::EFFECTS.into(),

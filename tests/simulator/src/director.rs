@@ -133,7 +133,10 @@ async fn direct(seed: u64, mut random: Random) {
     if STATUS_SEEDS.contains(&seed) {
         operator::repair(&mut operator).await;
         match random.chance(15) {
-            true => latent::check(&mut lasting).await,
+            true => {
+                latent::check(&mut lasting).await;
+                latent::delete_directory(&mut lasting).await;
+            }
             false => inject_on_minority(&mut faults, None, false, &mut lasting).await,
         }
         safety::check(None);

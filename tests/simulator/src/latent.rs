@@ -25,6 +25,9 @@ pub(crate) const EFFECTS: [&str; 5] = [
     "outdated settings reported",
 ];
 
+/// The figure that counts the checks of [`delete_directory`].
+pub(crate) const DELETED: &str = "deleted directories reported";
+
 /// Checks each fault in turn, in a healthy cluster of several members.
 pub(crate) async fn check(random: &mut Random) {
     let count = EFFECTS.len() - usize::from(scenario().centers == 1);
@@ -35,6 +38,27 @@ pub(crate) async fn check(random: &mut Random) {
         check_fault(fault, id, &members, random).await;
         world::count(EFFECTS[fault]);
         operator::repair(random).await;
+    }
+}
+
+/// Deletes the log of a running member, which can go on writing to its open files.
+pub(crate) async fn delete_directory(random: &mut Random) {
+    let members: Vec<_> = each(member::wanted()).collect();
+    if members.iter().filter(|id| scenario().is_voter(**id)).count() < 3 {
+        return;
+    }
+    let (id, dir) = (*random.pick(&members), *random.pick(&["/data", "/data/member/wal"]));
+    let name = &scenario().hosts[id].name;
+    note(format_args!("the clients stop, and {dir} of {name} is deleted"));
+    world::with(|world| (world.is_quiet, world.has_damage) = (true, true));
+    os::sleep(DETECTION_TIME).await;
+    let process = member::process(id);
+    os::with(|kernel| kernel.machines[id].disk.wipe(dir));
+    os::sleep(DETECTION_TIME).await;
+    // It stops by itself once it needs a new file.
+    if member::process(id) == process {
+        check_status(&format!("disk cannot be written: {name}"), random).await;
+        world::count(DELETED);
     }
 }
 
