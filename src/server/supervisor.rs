@@ -173,7 +173,7 @@ impl Supervisor {
             let state = Arc::into_inner(state).map(RwLock::into_inner);
             let mut state = state.filter(|_| is_current && recovery.needs_summary());
             if state.is_some() {
-                recovery.set_summary(data::summarize(&recovery.config, &mut state));
+                recovery.set_summary(data::summarize(recovery, &mut state));
             }
             Ok::<_, StartError>(state.filter(|_| is_flushed))
         };

@@ -123,25 +123,25 @@ impl StoppedMember {
 }
 
 /// Summarizes the member's log on top of `state`, which is loaded first if it is `None`.
-pub(super) fn summarize(config: &Config, state: &mut Option<StateMachine>) -> Summary {
+pub(super) fn summarize(recovery: &Recovery, state: &mut Option<StateMachine>) -> Summary {
     let mut summarize = || {
-        let Some(member) = StoppedMember::open(config, None)? else { return Ok(None) };
+        let Some(member) = StoppedMember::open(&recovery.config, None)? else { return Ok(None) };
         let loaded = state.take().map_or_else(|| member.load_state(), Ok)?;
         let summary = member.log.summarize(&loaded)?;
         *state = Some(loaded);
         Ok(Some(summary))
     };
-    summarize().map_err(|error: StartError| super::api::describe(&error))
+    match summarize() {
+        Ok(None) if recovery.state().ids.is_some() => {
+            Err("the member directory is gone; put it back, or restart the member".to_owned())
+        }
+        summary => summary.map_err(|error: StartError| super::api::describe(&error)),
+    }
 }
 
 pub(super) fn load_summary(recovery: &Recovery) -> Result<(), StartError> {
     let mut files = recovery.files.lock();
-    recovery.set_summary(match summarize(&recovery.config, &mut files) {
-        Ok(None) if recovery.state().ids.is_some() => {
-            Err("the member directory is gone; put it back, or restart the member".to_owned())
-        }
-        summary => summary,
-    });
+    recovery.set_summary(summarize(recovery, &mut files));
     Ok(())
 }
 
