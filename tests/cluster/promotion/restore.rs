@@ -66,6 +66,7 @@ fn backup_of_a_promoted_cluster_restores_the_manifest_layout() -> Result<()> {
     sites.kill(&ALL[..6])?;
     sites.start(&EAST)?;
     sites.wait_phase(&EAST, Phase::Waiting)?;
+    sites.refuse(PROMOTE, "r3 has data from before the cluster was restored")?;
     sites.run("center start --without-remote")?;
     sites.wait_phase(&EAST, Phase::Serving)?;
     sites.start(&["r1", "r2"])?;

@@ -565,8 +565,10 @@ mod tests {
         let mut survey = Survey::default();
         survey.reports.extend([member("r1", 0, 5), member("r2", 0, 5)]);
         assert_eq!(check(sites, &survey, DataLoss::Refuse), Ok(None));
-        survey.reports.push(member("r3", 2, 0));
+        survey.reports.push(member("r3", 0, 0));
         let refusal = Cause::PredatesRestore("r3".to_owned());
+        assert_eq!(check(sites, &survey, DataLoss::Accept), Err(refusal.clone()));
+        survey.reports[2].epoch = 2;
         assert_eq!(check(sites, &survey, DataLoss::Accept), Err(refusal.clone()));
         let promotions = vec![Promotion { epoch: 2, site: "west".into(), ..Promotion::default() }];
         let raft = RaftReport { leader: Some(0), promotions, ..RaftReport::default() };
