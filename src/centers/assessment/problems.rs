@@ -340,7 +340,12 @@ fn other_settings(view: &View<'_>) -> Vec<String> {
     let differences = view.reachable().flat_map(|(member, report)| {
         let lines = report.durability_settings.iter().zip(&view.observations.durability_settings);
         let differing = lines.filter(|(line, expected)| line != expected);
-        differing.map(|(line, _)| format!("{} has '{line}'", member.name))
+        // Only a report that was derived from the etcd API has no name.
+        let is_unsupervised = report.name.is_empty() && !view.observations.primary_site.is_empty();
+        let fence = is_unsupervised.then(|| {
+            format!("{} has no 'center-members', so a promotion cannot fence it", member.name)
+        });
+        differing.map(|(line, _)| format!("{} has '{line}'", member.name)).chain(fence)
     });
     differences.collect()
 }

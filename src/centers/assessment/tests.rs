@@ -486,6 +486,11 @@ fn names_slow_and_lagging_members_and_a_changed_layout() {
     for (observations, command, detail) in [
         (healthy().raft("p1", |raft| raft.slow_disks = vec![2]), "iostat -x 1", ": p2."),
         (
+            healthy().edit("p2", |it| it.name.clear()),
+            "systemctl restart tripod",
+            "cannot fence it.",
+        ),
+        (
             healthy().raft("p1", |raft| raft.slow_links = vec![2]),
             "tripod center status",
             "election: p2.",

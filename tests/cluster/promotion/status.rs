@@ -45,6 +45,14 @@ fn redirect_polls(sites: &Sites, from: u16, to: u16) -> Result<()> {
     })
 }
 
+/// Leaves a member without the recovery API from its next start.
+fn remove_center_members(sites: &Sites, name: &str) -> Result<()> {
+    sites.edit_config(&[name], |config| {
+        let is_kept = |line: &&str| !line.starts_with("center-members") && !line.contains('@');
+        config.lines().filter(is_kept).collect::<Vec<_>>().join("\n")
+    })
+}
+
 #[test]
 fn status_names_the_next_command_at_each_step_of_a_site_loss() -> Result<()> {
     let mut sites = Sites::up(&json!({}))?;
@@ -121,13 +129,27 @@ fn status_shows_waiting_and_foreign_members() -> Result<()> {
     sites.start(&WEST)?;
     wait_for(&sites, "split-brain", &serving, &["foreign", "learner"])?;
     sites.kill(&["r1"])?;
-    sites.edit_config(&["r1"], |config| {
-        let lines = config
-            .lines()
-            .filter(|line| !line.starts_with("center-members") && !line.contains('@'));
-        lines.collect::<Vec<_>>().join("\n")
-    })?;
+    remove_center_members(&sites, "r1")?;
     sites.start(&["r1"])?;
     wait_for(&sites, "split-brain", &serving, &["foreign", "learner"])?;
+    Ok(())
+}
+
+#[test]
+fn status_names_serving_members_that_a_promotion_cannot_use() -> Result<()> {
+    let mut sites = Sites::up(&json!({}))?;
+    sites.ctl("p1", "put --durability site kept confirmed")?;
+    sites.kill(&["d2"])?;
+    remove_center_members(&sites, "d2")?;
+    sites.start(&["d2"])?;
+    wait_for_text(&sites, &["d2 has no 'center-members'"])?;
+
+    std::fs::rename(sites.path("r3/data"), sites.path("r3/moved"))?;
+    wait_for_text(&sites, &["disk cannot be written: r3", "has been deleted or moved"])?;
+    // The promotion does not wait for that member's log.
+    sites.kill(&EAST)?;
+    sites.wait_leaderless(&WEST)?;
+    sites.run(PROMOTE)?;
+    ensure!(sites.get("r1", "kept")? == "confirmed");
     Ok(())
 }
