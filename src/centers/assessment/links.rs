@@ -7,6 +7,8 @@ use crate::centers::recovery::PeerContact;
 
 /// How far apart the members' last polls of one that stops can be: three intervals.
 const POLL_SKEW_MS_MAX: u64 = 1_500;
+/// How long a slow disk explains failed polls: three syncs that stop short of `disk-failure`.
+const DISK_STALL_MS_MAX: u64 = 15_000;
 
 /// The state of the link between two centers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -102,8 +104,12 @@ fn link(view: &View<'_>, a: &str, b: &str) -> Link {
         ends == (a, b) || ends == (b, a)
     });
     let polls: Vec<_> = polls.collect();
+    // A member neither polls nor answers while it switches to the store of a snapshot.
+    let slow = view.delayed_by_disks();
     let is_at_fault = polls.iter().any(|(member, peer)| {
-        has_failed(view, peer) && !is_new(view, &member.name) && !is_new(view, &peer.name)
+        let is_recent = peer.last_contact_ms.is_some_and(|age| age < DISK_STALL_MS_MAX);
+        let explains = |name: &String| is_new(view, name) || is_recent && slow.contains(name);
+        has_failed(view, peer) && !explains(&member.name) && !explains(&peer.name)
     });
     let succeeded = || polls.iter().map(|(_, peer)| peer).filter(|peer| peer.is_reachable);
     let state = match succeeded().next() {

@@ -250,7 +250,7 @@ fn replica_problems(view: &View<'_>) -> impl Iterator<Item = (ProblemKind, Strin
         (
             ProblemKind::SlowDisk,
             "Log syncs are much slower than on other members",
-            slow_disks(view),
+            view.slow_disks(),
         ),
         (
             ProblemKind::SlowLink,
@@ -296,13 +296,8 @@ fn diverged(view: &View<'_>) -> Vec<String> {
 /// A member does not answer while it syncs, so a slow disk also lengthens its round trips. A lagging one
 /// answers no heartbeat while it installs a snapshot.
 fn slow_links(view: &View<'_>, raft: &RaftReport) -> Vec<String> {
-    let delayed = [delayed_by_disks(view), view.replicas(&raft.lagging)].concat();
+    let delayed = [view.delayed_by_disks(), view.replicas(&raft.lagging)].concat();
     view.replicas(&raft.slow_links).into_iter().filter(|name| !delayed.contains(name)).collect()
-}
-
-fn delayed_by_disks(view: &View<'_>) -> Vec<String> {
-    let failed = view.reachable().filter(|(_, report)| report.disk_error.is_some());
-    failed.map(|(member, _)| member.name.clone()).chain(slow_disks(view)).collect()
 }
 
 fn failed_disks(view: &View<'_>) -> Vec<String> {
@@ -311,19 +306,10 @@ fn failed_disks(view: &View<'_>) -> Vec<String> {
         .collect()
 }
 
-/// Asks the members themselves too, because a very slow one does not answer the leader's probes.
-fn slow_disks(view: &View<'_>) -> Vec<String> {
-    let slow = view.reachable().filter(|(_, report)| {
-        let mut sources = report.raft.iter().chain(view.raft());
-        report.raft.is_some() && sources.any(|raft| raft.slow_disks.contains(&report.member_id))
-    });
-    slow.map(|(member, _)| member.name.clone()).collect()
-}
-
 /// Only the leader's links are in use, but the next leader depends on the others.
 fn failed_peer_links(view: &View<'_>) -> Vec<String> {
     // Syncs delay probes on both sides, and that is not the link's fault.
-    let slow = delayed_by_disks(view);
+    let slow = view.delayed_by_disks();
     let links = view.reachable().filter_map(|(member, report)| {
         let raft = report.raft.as_ref()?;
         let mut targets = raft.unreachable_peers.clone();

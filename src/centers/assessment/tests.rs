@@ -391,6 +391,15 @@ fn member_that_missed_a_restore_is_emptied_before_a_promotion() {
 }
 
 #[test]
+fn slow_disk_explains_failed_polls_only_briefly() {
+    let blames_link = |it| assess(it).problems.iter().any(|it| it.kind == ProblemKind::Link);
+    let cut = healthy().cut("p1", "p2").cut("p2", "d1");
+    let slow = cut.clone().raft("p1", |raft| raft.slow_disks = vec![2]);
+    let lasting = slow.clone().edit("p1", |it| it.peers[0].last_contact_ms = Some(15_000));
+    assert_eq!([&cut, &slow, &lasting].map(blames_link), [true, false, true]);
+}
+
+#[test]
 fn detects_foreign_members() {
     let states = "leader follower follower follower foreign learner learner";
     let forced = healthy().raft("r1", |raft| {

@@ -182,6 +182,21 @@ impl<'a> View<'a> {
         members.filter_map(|(member, observed)| Some((member, observed.report.as_ref()?)))
     }
 
+    /// Asks the members themselves too, because a very slow one does not answer the leader's probes.
+    pub(super) fn slow_disks(&self) -> Vec<String> {
+        let slow = self.reachable().filter(|(_, report)| {
+            let mut sources = report.raft.iter().chain(self.raft());
+            report.raft.is_some() && sources.any(|raft| raft.slow_disks.contains(&report.member_id))
+        });
+        slow.map(|(member, _)| member.name.clone()).collect()
+    }
+
+    /// Returns the members whose disks are slow or have failed, which also delays their messages.
+    pub(super) fn delayed_by_disks(&self) -> Vec<String> {
+        let failed = self.reachable().filter(|(_, report)| report.disk_error.is_some());
+        failed.map(|(member, _)| member.name.clone()).chain(self.slow_disks()).collect()
+    }
+
     /// Returns the names of the members in `state`.
     pub(super) fn names(&self, state: MemberState) -> Vec<&str> {
         let members = self.members.iter().filter(|member| member.state == state);

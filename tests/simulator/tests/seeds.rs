@@ -127,6 +127,8 @@ regressions! {
     successor_is_tested_like_a_leader_whose_link_has_just_broken = 1_010_590_044,
     switchover_waits_for_a_handover = 1_005_660_118,
     status_waits_for_a_handover = 1_011_580_394,
+    status_reports_a_deleted_directory = 1_011_720_006,
+    snapshot_on_a_slow_disk_is_not_a_failed_link = 1_011_720_065,
     new_member_waits_until_its_addition_is_committed = 1_005_690_188,
     apply_may_restart_a_member_that_lags = 1_005_780_057,
     lost_log_is_recovered_although_the_store_knows_no_peers = 1_005_770_287,
