@@ -293,6 +293,11 @@ fn promotion_that_cannot_finish_is_abandoned() {
     assert_eq!(next(all_fenced.clone().edit("r3", |it| it.has_data = false)), "lsblk --fs");
     let restored = all_fenced.clone().edit("p1 p2 d1 d2 r1 r2", |it| it.restored_us = Some(1));
     let restored = restored.edit("r3", |it| (it.restored_us, it.cluster_id) = (Some(0), 9));
+    assert_eq!(
+        next(restored.clone()),
+        "systemctl stop tripod",
+        "r3 has data from before a restore"
+    );
     assert!(
         assess(&restored).next.unwrap().reason.contains("r3 is from before a restore: move it")
     );
