@@ -24,7 +24,7 @@ const SYNC_TIME_MAX: Duration = Duration::from_secs(5);
 /// With less space than this, even small files may fail.
 const FREE_BYTES_MIN: u64 = 1 << 20;
 /// The number of [`dirs`] that exist for as long as a member serves. A snapshot replaces the last.
-const PERMANENT_DIRS: usize = 2;
+const PERMANENT_DIRS: usize = 3;
 
 /// The result of the last test.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub(super) struct DiskState {
     pub(super) free_bytes: Option<u64>,
     /// Why a disk cannot be written.
     pub(super) error: Option<String>,
-    /// The data directory or the log's, if it does not exist.
+    /// One of the [`PERMANENT_DIRS`], if it does not exist.
     missing: Option<PathBuf>,
 }
 
@@ -82,10 +82,11 @@ pub(super) async fn monitor(recovery: Arc<Recovery>) {
 }
 
 /// Returns the directories that may each have a file system of their own.
-fn dirs(config: &Config) -> [PathBuf; 3] {
+fn dirs(config: &Config) -> [PathBuf; 4] {
     let member_dir = config.data_dir.join(MEMBER_DIR);
     let wal_dir = config.separate_wal_dir().map_or_else(|| member_dir.join("wal"), Path::to_owned);
-    [config.data_dir.clone(), wal_dir, member_dir.join("store")]
+    let store_dir = member_dir.join("store");
+    [config.data_dir.clone(), member_dir, wal_dir, store_dir]
 }
 
 /// Syncs a change to each file system of those `dirs` that exist. Blocks.
@@ -132,5 +133,16 @@ mod tests {
         std::fs::write(dir.path().join("file"), "").unwrap();
         let error = test(&[dir.path().join("file/wal")]).error.unwrap();
         assert!(error.contains("file/wal: Not a directory"), "{error}");
+    }
+
+    #[test]
+    fn member_directory_must_exist_beside_a_separate_log() {
+        let (data, wal) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (data_dir, wal_dir) = (data.path().to_owned(), wal.path().to_owned());
+        let dirs = dirs(&Config { data_dir, wal_dir, ..Config::default() });
+        let member_dir = data.path().join(MEMBER_DIR);
+        assert_eq!(test(&dirs).missing.as_ref(), Some(&member_dir));
+        std::fs::create_dir(member_dir).unwrap();
+        assert_eq!(test(&dirs).missing, None);
     }
 }
