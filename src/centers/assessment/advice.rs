@@ -143,7 +143,8 @@ fn stop(view: &View<'_>, names: &[&str]) -> NextStep {
     if !outdated.is_empty() {
         // A member that merely stays down would be taken for one that may still help.
         reason += &format!(
-            " The data of {outdated} is from before a restore: move it aside, and start them again."
+            " The data of {outdated} is from before a restore: move it aside, and start them again. \
+             If that restore was a mistake, do so with the restored members instead."
         );
     }
     step(reason, "systemctl stop tripod")
