@@ -47,6 +47,8 @@ pub struct Observations {
     pub learners: Option<Vec<String>>,
     /// The expected [`MemberReport::durability_settings`]. Empty if any will do.
     pub durability_settings: Vec<String>,
+    /// The expected [`MemberReport::election_timeout_ms`], on which the plan's RTO depends.
+    pub election_timeout_ms: Option<u64>,
     /// Every expected member, in display order.
     pub members: Vec<Observation>,
     /// The hash of each member's data at one revision, by member ID. Empty if it was not computed.

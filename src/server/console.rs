@@ -104,6 +104,7 @@ fn observe_polled(recovery: &Recovery, cluster: ClusterReport) -> Observations {
         cluster: local.cluster.clone(),
         primary_site,
         durability_settings: local.durability_settings.clone(),
+        election_timeout_ms: local.election_timeout_ms,
         learners: recovery.learners(),
         members: members.collect(),
         time: jiff::Timestamp::now(),

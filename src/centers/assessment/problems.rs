@@ -55,7 +55,7 @@ pub enum ProblemKind {
     Leaderless,
     /// The voters and learners differ from the manifest, so its failure plan does not hold.
     Layout,
-    /// Members acknowledge writes by other rules than the manifest has.
+    /// Members acknowledge writes or detect a failed leader by other rules than the manifest has.
     Settings,
     /// The round trips of voters to a quorum are too long for an election.
     SlowLink,
@@ -244,7 +244,7 @@ fn replica_problems(view: &View<'_>) -> impl Iterator<Item = (ProblemKind, Strin
         (ProblemKind::Layout, "The membership differs from the manifest", layout_differences(view)),
         (
             ProblemKind::Settings,
-            "Durability settings differ from the manifest or between members",
+            "Settings differ from the manifest or between members",
             other_settings(view),
         ),
         (
@@ -326,12 +326,17 @@ fn other_settings(view: &View<'_>) -> Vec<String> {
     let differences = view.reachable().flat_map(|(member, report)| {
         let lines = report.durability_settings.iter().zip(&view.observations.durability_settings);
         let differing = lines.filter(|(line, expected)| line != expected);
+        let timeouts = report.election_timeout_ms.zip(view.observations.election_timeout_ms);
+        let timeout = timeouts.filter(|(ms, expected)| ms != expected).map(|(ms, expected)| {
+            format!("{} has 'election-timeout: {ms}' instead of {expected}", member.name)
+        });
         // Only a report that was derived from the etcd API has no name.
         let is_unsupervised = report.name.is_empty() && !view.observations.primary_site.is_empty();
         let fence = is_unsupervised.then(|| {
             format!("{} has no 'center-members', so a promotion cannot fence it", member.name)
         });
-        differing.map(|(line, _)| format!("{} has '{line}'", member.name)).chain(fence)
+        let durability = differing.map(|(line, _)| format!("{} has '{line}'", member.name));
+        durability.chain(timeout).chain(fence)
     });
     differences.collect()
 }

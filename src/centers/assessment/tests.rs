@@ -496,6 +496,12 @@ fn names_slow_and_lagging_members_and_a_changed_layout() {
     let outdated =
         Observations { durability_settings: settings(crate::Durability::Site), ..healthy() }
             .edit("p2", |report| report.durability_settings = settings(crate::Durability::Quorum));
+    // The other members are of a build that reports no timeout.
+    let timeout = |ms| {
+        Observations { election_timeout_ms: Some(1_000), ..healthy() }
+            .edit("p2", |report| report.election_timeout_ms = Some(ms))
+    };
+    check(&timeout(1_000), Health::Healthy, ALL_UP, "");
     check(&layout(&["r2", "r3"]), Health::Healthy, ALL_UP, "");
     for (observations, command, detail) in [
         (healthy().raft("p1", |raft| raft.slow_disks = vec![2]), "iostat -x 1", ": p2."),
@@ -526,6 +532,11 @@ fn names_slow_and_lagging_members_and_a_changed_layout() {
             ": from r2 to r3.",
         ),
         (outdated, "systemctl restart tripod", ": p2 has 'default-durability: quorum'."),
+        (
+            timeout(500),
+            "systemctl restart tripod",
+            ": p2 has 'election-timeout: 500' instead of 1000.",
+        ),
         (layout(&["r1", "r3"]), "tripod center failback", ": r1 votes, r2 does not vote."),
     ] {
         let problems = check(&observations, Health::Degraded, ALL_UP, command).problems;

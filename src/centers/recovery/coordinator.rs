@@ -297,6 +297,7 @@ impl Coordinator {
             primary_site: current.primary_site().to_owned(),
             learners: Some(learners.map(|(_, member)| member.name.clone()).collect()),
             durability_settings: deploy::durability_settings(&self.manifest),
+            election_timeout_ms: Some(deploy::election_timeout_ms(&self.manifest)),
             hashes: self.hashes(&members).await.unwrap_or_default(),
             members,
             time,

@@ -81,6 +81,8 @@ pub struct MemberReport {
     /// Its `default-durability` and `when-site-lost`, as lines of a configuration file. Earlier
     /// builds report none.
     pub durability_settings: Vec<String>,
+    /// Its `election-timeout` in milliseconds. Earlier builds do not report it.
+    pub election_timeout_ms: Option<u64>,
     /// Its phase.
     pub phase: Phase,
     /// Whether its process is so new that the last polls by it and of it may not have seen it run.

@@ -377,6 +377,7 @@ impl Recovery {
                 config.default_durability,
                 config.when_site_lost,
             ),
+            election_timeout_ms: Some(config.election_timeout_ms),
             cluster: config.initial_cluster_token.clone(),
             name: config.name.clone(),
             center: config.center.clone(),

@@ -139,10 +139,13 @@ fn status_shows_waiting_and_foreign_members() -> Result<()> {
 fn status_names_serving_members_that_a_promotion_cannot_use() -> Result<()> {
     let mut sites = Sites::up(&json!({}))?;
     sites.ctl("p1", "put --durability site kept confirmed")?;
-    sites.kill(&["d2"])?;
+    sites.kill(&["d2", "r2"])?;
     remove_center_members(&sites, "d2")?;
-    sites.start(&["d2"])?;
-    wait_for_text(&sites, &["d2 has no 'center-members'"])?;
+    sites.edit_config(&["r2"], |config| {
+        config.replace("election-timeout: ", "election-timeout: 1500 # ")
+    })?;
+    sites.start(&["d2", "r2"])?;
+    wait_for_text(&sites, &["d2 has no 'center-members'", "r2 has 'election-timeout: 1500'"])?;
 
     std::fs::rename(sites.path("r3/data"), sites.path("r3/moved"))?;
     wait_for_text(&sites, &["disk cannot be written: r3", "has been deleted or moved"])?;

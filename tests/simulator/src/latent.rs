@@ -97,10 +97,11 @@ async fn check_fault(fault: usize, id: MachineId, others: &[MachineId], random: 
             world::with(|world| world.is_quiet = false);
         }
         _ => {
-            note(format_args!("{name} restarts with an outdated configuration"));
-            restart(id, true);
-            expect_problem(&format!("{name} has 'default-durability"), random).await;
-            restart(id, false);
+            let key = *random.pick(&["default-durability", "election-timeout"]);
+            note(format_args!("{name} restarts with an outdated {key}"));
+            restart(id, Some(key));
+            expect_problem(&format!("{name} has '{key}"), random).await;
+            restart(id, None);
         }
     }
 }
@@ -116,8 +117,8 @@ fn break_peer_port(source: MachineId, target: MachineId, kind: LinkFaultKind) ->
     link
 }
 
-fn restart(id: MachineId, is_outdated: bool) {
-    member::with(id, |member| member.is_outdated = is_outdated);
+fn restart(id: MachineId, outdated_setting: Option<&'static str>) {
+    member::with(id, |member| member.outdated_setting = outdated_setting);
     member::kill(id);
 }
 

@@ -43,8 +43,8 @@ pub(crate) struct Member {
     reload: watch::Sender<Option<Config>>,
     /// Its `initial-cluster`, if it was added to a running cluster.
     pub(crate) joins: Option<String>,
-    /// Whether its configuration has another durability than the manifest.
-    pub(crate) is_outdated: bool,
+    /// The key in which its configuration differs from the manifest.
+    pub(crate) outdated_setting: Option<&'static str>,
     /// Changes when it moves to another address.
     pub(crate) peer_port: u16,
     pub(crate) process: Option<ProcessId>,
@@ -155,11 +155,11 @@ async fn serve(id: MachineId, stopped: oneshot::Receiver<()>) {
     let Some(mut config) = config(id) else { return };
     let dependencies =
         Dependencies { reload: with(id, |it| it.reload.clone()), ..Default::default() };
-    if with(id, |member| member.is_outdated) {
-        config.default_durability = match config.default_durability {
-            Durability::Site => Durability::Quorum,
-            _ => Durability::Site,
-        };
+    match (with(id, |member| member.outdated_setting), config.default_durability) {
+        (None, _) => {}
+        (Some("election-timeout"), _) => config.election_timeout_ms *= 2,
+        (_, Durability::Site) => config.default_durability = Durability::Quorum,
+        _ => config.default_durability = Durability::Site,
     }
     let (mut observer, started_at) = (Observer { id, task: None }, os::now());
     let stop = async { drop(stopped.await) };
