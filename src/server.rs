@@ -401,32 +401,6 @@ impl Member {
         self.orchestrator.as_ref().map(|handle| handle.registry(client))
     }
 
-    /// Stops serving requests and shuts down. All acknowledged writes are on disk.
-    pub async fn shutdown(self) {
-        self.stop(FrontendHandle::begin_shutdown).await;
-    }
-
-    /// Like [`Member::shutdown`], but fails pending requests instead of draining them.
-    pub async fn abort(self) {
-        self.node.shutdown().await;
-        self.stop(FrontendHandle::abort).await;
-    }
-
-    async fn stop(mut self, close: fn(&FrontendHandle)) {
-        #[cfg(feature = "kubernetes")]
-        if let Some(orchestrator) = self.orchestrator.take() {
-            orchestrator.stop_serving(close).await;
-        }
-        while let Some(frontend) = self.frontends.pop() {
-            close(&frontend);
-            let joined = tokio::task::spawn_blocking(move || frontend.join()).await;
-            if let Ok(Err(error)) = joined {
-                tracing::error!(%error, "failed to stop the front end cleanly");
-            }
-        }
-        self.node.shutdown().await;
-    }
-
     /// Returns whether this member can elect itself, and so waits for nothing outside this process.
     fn is_sole_voter(&self, config: &Config, join: &Join) -> bool {
         let status = self.node.status();

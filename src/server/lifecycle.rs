@@ -8,7 +8,7 @@ use futures::future::OptionFuture;
 use super::{
     Dependencies, MEMBER_DIR, Member, StartError, auto_join, dirs, supervisor::Supervisor,
 };
-use crate::config::Config;
+use crate::{config::Config, net::frontend::FrontendHandle};
 
 /// How long to wait for a member that was stopped during its start to close its files.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -179,6 +179,40 @@ pub async fn run(
         member.transfer_leadership().await;
         member.shutdown().await;
         return Ok(());
+    }
+}
+
+impl Member {
+    /// Stops serving requests and shuts down. All acknowledged writes are on disk. A member that
+    /// becomes the leader meanwhile transfers leadership first.
+    pub async fn shutdown(mut self) {
+        let was_follower = !self.node.is_leader();
+        self.stop_serving(FrontendHandle::begin_shutdown).await;
+        // Clients may take seconds to leave, and the peers do not know that it is stopping.
+        if was_follower {
+            self.transfer_leadership().await;
+        }
+        self.node.shutdown().await;
+    }
+
+    /// Like [`Member::shutdown`], but fails pending requests instead of draining them.
+    pub async fn abort(mut self) {
+        self.node.shutdown().await;
+        self.stop_serving(FrontendHandle::abort).await;
+    }
+
+    async fn stop_serving(&mut self, close: fn(&FrontendHandle)) {
+        #[cfg(feature = "kubernetes")]
+        if let Some(orchestrator) = self.orchestrator.take() {
+            orchestrator.stop_serving(close).await;
+        }
+        while let Some(frontend) = self.frontends.pop() {
+            close(&frontend);
+            let joined = tokio::task::spawn_blocking(move || frontend.join()).await;
+            if let Ok(Err(error)) = joined {
+                tracing::error!(%error, "failed to stop the front end cleanly");
+            }
+        }
     }
 }
 

@@ -1,7 +1,8 @@
 //! Killed and paused leaders: writes must resume, and reads must never be stale.
 
 use std::{
-    io::Write as _,
+    io::{Read as _, Write as _},
+    net::TcpStream,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -9,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use tokio::task::JoinHandle;
 use tonic::Code;
 use tripod::etcd::proto::etcdserverpb as pb;
@@ -82,6 +83,45 @@ async fn leader_transfers_leadership_on_shutdown() -> Result<()> {
     latency::report("outage median", gaps[1]);
     ensure!(gaps[1] < ELECTION_TIMEOUT * 4 / 5, "writes waited for an election: {gaps:?}");
     cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_that_becomes_the_leader_during_its_shutdown_transfers_leadership() -> Result<()> {
+    let options = Options::candidate(3)?.flag("--election-timeout=3000");
+    let mut cluster = Cluster::start(options).await?;
+    // On a busy machine, the member may be gone before it is made the leader.
+    for _ in 0..5 {
+        let leader = cluster.leader().await?;
+        let mut maintenance = cluster.members[leader].client().maintenance();
+        let follower = &mut cluster.members[(leader + 1) % 3];
+        let status = follower.client().maintenance().status(pb::StatusRequest {}).await?;
+        let target_id = status.into_inner().header.context("no header")?.member_id;
+        let transfers = follower.log().matches("transferred leadership").count();
+
+        // An unfinished request keeps it running for two seconds.
+        let url = follower.client_url();
+        let address = url.trim_start_matches("http://");
+        let mut client = TcpStream::connect(address)?;
+        client.write_all(
+            b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\nExpect: 100-continue\r\n\r\n",
+        )?;
+        client.set_read_timeout(Some(START_TIMEOUT))?;
+        client.read_exact(&mut [0])?;
+        follower.signal(rustix::process::Signal::TERM)?;
+        wait::eventually_blocking("the client port closes", START_TIMEOUT, || {
+            TcpStream::connect(address).err().context("it accepts connections")
+        })?;
+
+        let moved = maintenance.move_leader(pb::MoveLeaderRequest { target_id }).await;
+        ensure!(follower.wait_exit(START_TIMEOUT)?.success());
+        if moved.is_ok() {
+            let log = follower.log();
+            ensure!(log.matches("transferred leadership").count() > transfers, "no transfer");
+            return cluster.close();
+        }
+        cluster.start_stopped().await?;
+    }
+    bail!("a member that was stopping never became the leader")
 }
 
 /// Watches never finish on their own, so shutdown must close them instead of waiting.

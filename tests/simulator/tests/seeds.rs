@@ -129,6 +129,7 @@ regressions! {
     status_waits_for_a_handover = 1_011_580_394,
     status_reports_a_deleted_directory = 1_011_720_006,
     snapshot_on_a_slow_disk_is_not_a_failed_link = 1_011_720_065,
+    member_that_becomes_the_leader_while_it_stops_hands_over = 1_005_830_034,
     new_member_waits_until_its_addition_is_committed = 1_005_690_188,
     apply_may_restart_a_member_that_lags = 1_005_780_057,
     lost_log_is_recovered_although_the_store_knows_no_peers = 1_005_770_287,
