@@ -192,7 +192,6 @@ async fn finish(operator: &mut Random) {
     });
     operator::repair(operator).await;
     safety::check(Some(health::check_converged().await));
-    health::check_busy_loops();
     world::pass();
 }
 

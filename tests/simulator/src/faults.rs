@@ -73,6 +73,7 @@ pub(crate) fn effects(
 ) -> impl Iterator<Item = &'static str> {
     let others = [
         "lost or torn write",
+        "clock drift",
         "killed command",
         "failback",
         "snapshots installed",

@@ -256,6 +256,13 @@ impl Kernel {
         }
     }
 
+    /// Counts the run if a monotonic clock has moved away from the true time.
+    pub(crate) fn record_drift(&mut self) {
+        if self.machines.iter().any(|machine| machine.monotonic(self.now) != UPTIME + self.now) {
+            self.record_effect("clock drift");
+        }
+    }
+
     pub(crate) fn record_effect(&mut self, kind: &'static str) {
         *self.effects.entry(kind).or_default() += 1;
     }

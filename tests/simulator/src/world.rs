@@ -125,6 +125,8 @@ pub(crate) fn violation(check: &str, detail: impl fmt::Display) -> ! {
 
 /// Ends the run without a violation.
 pub(crate) fn pass() -> ! {
+    crate::health::check_busy_loops();
+    os::with(os::Kernel::record_drift);
     exit("", 0)
 }
 
