@@ -144,7 +144,8 @@ fn stop(view: &View<'_>, names: &[&str]) -> NextStep {
         // A member that merely stays down would be taken for one that may still help.
         reason += &format!(
             " The data of {outdated} is from before a restore: move it aside, and start them again. \
-             If that restore was a mistake, do so with the restored members instead."
+             If that restore was a mistake, instead stop all the restored members, move the data of \
+             each aside, and only then start them."
         );
     }
     step(reason, "systemctl stop tripod")
