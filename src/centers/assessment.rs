@@ -303,6 +303,11 @@ fn summary(view: &View<'_>, health: Health) -> String {
             "The cluster accepts quorum writes, but cannot confirm site writes.".into()
         }
         (Health::Degraded, None) => "The cluster accepts writes, but needs attention.".into(),
+        (Health::Unavailable, _)
+            if advice::missed_restore(view).iter().any(|report| report.is_leader()) =>
+        {
+            "Only members from before a restore have a leader. They may still accept writes.".into()
+        }
         (Health::Unavailable, _) => "No reachable member has a leader or accepts writes.".into(),
         (Health::SplitBrain, _) => "Split brain: two groups of members are diverging.".into(),
     }

@@ -49,7 +49,7 @@ pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextSte
             ProblemKind::NoLeader => promote_primary(view).or_else(|| Some(restore_quorum(view))),
             ProblemKind::IncompletePromotion | ProblemKind::Fenced => Some(unfence(view)),
             ProblemKind::DiskFailure => Some(step(
-                "Free space on these members' disks, or repair or replace them. Then check again.",
+                "If a directory is missing, put it back or restart that member. Otherwise free space on these members' disks, or repair or replace them. Then check again.",
                 "df -h; journalctl -k",
             )),
             ProblemKind::Promoted => Some(fail_back(view, problems)),
@@ -139,24 +139,30 @@ fn center_command(view: &View<'_>, args: &str) -> String {
 fn stop(view: &View<'_>, names: &[&str]) -> NextStep {
     let names = names.join(", ");
     let mut reason = format!("Stop {names}, so that clients cannot use them. Their data is kept.");
-    let outdated = missed_restore(view).join(", ");
+    let outdated = missed_restore(view);
     if !outdated.is_empty() {
+        let is_restored =
+            |it: &&MemberReport| outdated.iter().any(|old| old.predates_restore_of(it));
+        let restored: Vec<_> = view.reports().filter(is_restored).map(|it| &*it.name).collect();
+        let outdated: Vec<_> = outdated.iter().map(|it| &*it.name).collect();
         // A member that merely stays down would be taken for one that may still help.
-        reason += &format!(
-            " The data of {outdated} is from before a restore: move it aside, and start them again. \
-             If that restore was a mistake, instead stop all the restored members, move the data of \
-             each aside, and only then start them."
+        reason = format!(
+            "If the restore of {} was a mistake, stop all of them, move the data of each aside, \
+             and only then start them. If it was intended: {reason} The data of {} is from before \
+             a restore: move it aside, and start them again.",
+            restored.join(", "),
+            outdated.join(", ")
         );
     }
     step(reason, "systemctl stop tripod")
 }
 
 /// Returns the members that have data from before a restore of the others.
-fn missed_restore<'a>(view: &'a View<'_>) -> Vec<&'a str> {
+pub(super) fn missed_restore<'a>(view: &'a View<'_>) -> Vec<&'a MemberReport> {
     let is_outdated = |report: &&MemberReport| {
         report.has_data && view.reports().any(|other| report.predates_restore_of(other))
     };
-    view.reports().filter(is_outdated).map(|report| report.name.as_str()).collect()
+    view.reports().filter(is_outdated).collect()
 }
 
 /// Returns the step for members that are fenced while the cluster has a leader.
@@ -267,7 +273,7 @@ fn promote_primary(view: &View<'_>) -> Option<NextStep> {
 
 /// Returns the step for a cluster without a leader.
 fn restore_quorum(view: &View<'_>) -> NextStep {
-    let outdated = missed_restore(view);
+    let outdated: Vec<_> = missed_restore(view).iter().map(|it| &*it.name).collect();
     if !outdated.is_empty() {
         return stop(view, &outdated);
     }

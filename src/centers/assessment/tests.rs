@@ -396,6 +396,17 @@ fn member_that_missed_a_restore_is_emptied_before_a_promotion() {
 }
 
 #[test]
+fn restore_of_a_minority_is_questioned_while_the_others_serve() {
+    let restored = healthy().edit(ALL, |it| it.restored_us = Some(0)).edit("r1 r2", |it| {
+        (it.restored_us, it.cluster_id) = (Some(1), 9);
+    });
+    let Assessment { summary, next, .. } = assess(&restored.raft("r1 r2", |it| it.leader = None));
+    assert!(summary.starts_with("Only members from before a restore have a leader"), "{summary}");
+    let reason = next.unwrap().reason;
+    assert!(reason.starts_with("If the restore of r1, r2 was a mistake"), "{reason}");
+}
+
+#[test]
 fn slow_disk_explains_failed_polls_only_briefly() {
     let blames_link = |it| assess(it).problems.iter().any(|it| it.kind == ProblemKind::Link);
     let cut = healthy().cut("p1", "p2").cut("p2", "d1");
