@@ -141,17 +141,19 @@ fn stop(view: &View<'_>, names: &[&str]) -> NextStep {
     let mut reason = format!("Stop {names}, so that clients cannot use them. Their data is kept.");
     let outdated = missed_restore(view);
     if !outdated.is_empty() {
-        let is_restored =
-            |it: &&MemberReport| outdated.iter().any(|old| old.predates_restore_of(it));
-        let restored: Vec<_> = view.reports().filter(is_restored).map(|it| &*it.name).collect();
-        let outdated: Vec<_> = outdated.iter().map(|it| &*it.name).collect();
+        let names = outdated.iter().map(|it| &*it.name).collect::<Vec<_>>().join(", ");
         // A member that merely stays down would be taken for one that may still help.
+        reason += &format!(
+            " The data of {names} is from before a restore: move it aside, and start them again."
+        );
+    }
+    // Empty members can only rejoin a cluster that has kept its quorum.
+    if let Some(leader) = outdated.iter().find(|it| it.is_leader()) {
+        let restored = view.reports().filter(|it| leader.predates_restore_of(it));
+        let names = restored.map(|it| &*it.name).collect::<Vec<_>>().join(", ");
         reason = format!(
-            "If the restore of {} was a mistake, stop all of them, move the data of each aside, \
-             and only then start them. If it was intended: {reason} The data of {} is from before \
-             a restore: move it aside, and start them again.",
-            restored.join(", "),
-            outdated.join(", ")
+            "If the restore of {names} was a mistake, stop all of them, move the data of each \
+             aside, and only then start them. If it was intended: {reason}"
         );
     }
     step(reason, "systemctl stop tripod")

@@ -393,6 +393,7 @@ fn member_that_missed_a_restore_is_emptied_before_a_promotion() {
     assert_eq!(command(&lost), "tripod center promote remote");
     let missed = lost.edit("r3", |it| (it.restored_us, it.cluster_id) = (Some(0), 9));
     assert_eq!(command(&missed), "systemctl stop tripod");
+    assert!(assess(&missed).next.unwrap().reason.starts_with("Stop r3"));
 }
 
 #[test]
