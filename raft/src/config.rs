@@ -231,8 +231,8 @@ impl Config {
             election_timeout_min: campaign_min,
             election_timeout_max: self.election_timeout_ms - campaign_min,
             enable_pre_vote: Some(self.pre_vote),
-            // The commit index is not synced, so a restored leader could serve state older than
-            // what it acknowledged before the restart. An elected leader cannot.
+            // Otherwise a former leader campaigns at its start, without a pre-vote and even before a
+            // promotion allows elections.
             enable_leader_restore: Some(false),
             // A member that restarts from an older copy of its data must catch up, not crash the
             // leader. `server::history` handles the entries that the cluster may lose that way.
@@ -244,7 +244,7 @@ impl Config {
             replication_lag_threshold: LEARNER_LAG_MAX,
             max_payload_entries: 4096,
             install_snapshot_timeout: 60_000,
-            backoff: "50ms 100ms ..1000ms".into(),
+            backoff: Some("50ms 100ms ..1000ms".into()),
             ..openraft::Config::default()
         };
         let config = config.validate().map_err(|error| Error::Config(error.to_string()))?;

@@ -19,7 +19,7 @@ use tripod_storage::{apply::StateMachine, engine::Engine};
 
 use self::startup::{enable_elections, initialize, wait_for_recovery, warn_if_moved};
 use crate::{
-    Config, Error,
+    Config, Error, LeaderState,
     apply::{
         flusher::{FlushSettings, Flusher},
         snapshot::SnapshotDir,
@@ -59,6 +59,7 @@ pub(crate) struct Started {
     pub(crate) flusher: Flusher,
     pub(crate) network: Network,
     pub(crate) routes: Routes,
+    pub(crate) leader_states: watch::Receiver<LeaderState>,
     pub(crate) server: Arc<PeerServer>,
     pub(crate) members: Members,
     pub(crate) jobs: mpsc::Sender<Job>,
@@ -91,6 +92,7 @@ struct ThreadInputs {
 struct Running {
     raft: Raft,
     routes: Routes,
+    leader_states: watch::Receiver<LeaderState>,
     server: Arc<PeerServer>,
     members: Members,
 }
@@ -185,7 +187,7 @@ pub(crate) fn start(
             .map_err(|source| Error::Io { action: "start the consensus thread".into(), source })?;
     let running = ready_rx.recv().unwrap_or_else(|_| Err(Error::Stopped("during startup".into())));
     match running {
-        Ok(Running { raft, routes, server, members }) => Ok(Started {
+        Ok(Running { raft, routes, leader_states, server, members }) => Ok(Started {
             raft,
             shared,
             state,
@@ -193,6 +195,7 @@ pub(crate) fn start(
             flusher,
             network,
             routes,
+            leader_states,
             server,
             members,
             jobs,
@@ -299,7 +302,7 @@ async fn consensus(inputs: ThreadInputs, ready: &std::sync::mpsc::Sender<Result<
             config.join_urls.clone()
         }
     };
-    let (routes, server, members) = spawn_tasks(
+    let running = spawn_tasks(
         &config,
         initial_peer_urls,
         is_new,
@@ -319,7 +322,6 @@ async fn consensus(inputs: ThreadInputs, ready: &std::sync::mpsc::Sender<Result<
         snapshots.clone(),
     ));
     tokio::spawn(initialize(config.clone(), bootstrap, raft.clone()));
-    let running = Running { raft: raft.clone(), routes, server, members };
     if ready.send(Ok(running)).is_err() {
         return;
     }
@@ -364,7 +366,8 @@ fn spawn_tasks(
     snapshots: SnapshotDir,
     state: &Arc<RwLock<StateMachine>>,
     fatal: &Fatal,
-) -> (Routes, Arc<PeerServer>, Members) {
+) -> Running {
+    let (leader_state, leader_states) = watch::channel(LeaderState::NotLeader);
     let (route, routes) = watch::channel(Route::None);
     let paused = Arc::new(AtomicBool::new(false));
     let sole_voter = Arc::new(SoleVoter::new(shared.queues.clone(), log.clone()));
@@ -444,12 +447,13 @@ fn spawn_tasks(
         addresses: network.addresses().clone(),
         fatal: fatal.clone(),
         route,
+        leader_state,
         leader: None,
     };
     // Done synchronously because requests may arrive as soon as this function returns.
     watcher.update_voter_status(raft.metrics().borrow_watched().membership_config.membership());
     tokio::spawn(watcher.run());
-    (routes, server, members)
+    Running { raft: raft.clone(), routes, leader_states, server, members }
 }
 
 /// Tracks leader and membership changes reported by openraft.
@@ -462,14 +466,15 @@ struct StateWatcher {
     addresses: Arc<Addresses>,
     fatal: Fatal,
     route: watch::Sender<Route>,
+    leader_state: watch::Sender<LeaderState>,
     leader: Option<NodeId>,
 }
 
 impl StateWatcher {
     async fn run(mut self) {
         let mut metrics = self.raft.server_metrics();
-        loop {
-            let current = metrics.borrow_and_update().clone();
+        'running: loop {
+            let mut current = metrics.borrow_and_update().clone();
             let membership = current.membership_config.membership();
             let moved = self.addresses.update(membership);
             if !moved.is_empty() {
@@ -498,14 +503,26 @@ impl StateWatcher {
                 *old = route;
                 changed
             });
+            let term = current.vote.leader_id.term;
+            let state =
+                if is_leader { LeaderState::Leader { term } } else { LeaderState::NotLeader };
+            self.leader_state.send_if_modified(|old| std::mem::replace(old, state) != state);
             if is_leader && !self.sole_voter.is_enabled() {
                 let (sole_voter, raft, shared) =
                     (self.sole_voter.clone(), self.raft.clone(), self.shared.clone());
                 let node_id = self.node_id;
                 tokio::spawn(async move { sole_voter.try_enable(node_id, &raft, &shared).await });
             }
-            if metrics.changed().await.is_err() {
-                break;
+            // The time of the last contact changes with each message from the leader.
+            loop {
+                if metrics.changed().await.is_err() {
+                    break 'running;
+                }
+                let next = metrics.borrow_watched();
+                current.last_leader_contact = next.last_leader_contact;
+                if *next != current {
+                    break;
+                }
             }
         }
         self.route.send_replace(Route::None);

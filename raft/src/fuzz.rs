@@ -1,7 +1,7 @@
 //! Fuzzing entry point and seed corpus for the peer protocol decoders.
 
 use bytes::{Bytes, BytesMut};
-use openraft::raft::{TransferLeaderRequest, VoteRequest};
+use openraft::raft::TransferLeaderRequest;
 use tripod_storage::{
     codec,
     command::{Command, DeleteRange, Put},
@@ -42,7 +42,8 @@ pub fn sample_frames() -> Vec<Vec<u8>> {
             Entry { log_id: log_id(2, 6), payload: Payload::Normal(batch.clone()) },
         ],
     };
-    let vote_request = VoteRequest::<TypeConfig>::new(vote, Some(log_id(1, 9)));
+    let vote_request =
+        wire::Candidacy { vote, last_log_id: Some(log_id(1, 9)), is_transfer: false };
     let transfer = TransferLeaderRequest::<TypeConfig>::new(vote, 2, Some(log_id(1, 9)));
     let begin = snapshot::SnapshotBegin { vote, meta: SnapshotMeta::default() };
     let bodies = [
@@ -97,6 +98,7 @@ fn decode_body(body: &Bytes) {
     let _ = wire::decode_transfer(body);
     let _ = codec::decode::<snapshot::SnapshotBegin>(body);
     let _ = codec::decode::<snapshot::Reply>(body);
+    let _ = codec::decode::<wire::AppendReply>(body);
     let _ = codec::decode::<ForwardReply>(body);
     let _ = codec::decode::<ReadIndexReply>(body);
     let _ = codec::decode::<CallReply>(body);

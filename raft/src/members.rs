@@ -199,7 +199,7 @@ impl Worker {
         check_size(membership, &peer)?;
         let is_learner = !peer.promote;
         let is_permanent = |id: &NodeId| membership.get_node(id).is_some_and(|peer| !peer.promote);
-        let learners = membership.learner_ids().filter(is_permanent).count();
+        let learners = membership.non_write_voter_ids().filter(is_permanent).count();
         if is_learner && learners >= self.limits.learners_max {
             return Err(MemberError::TooManyLearners);
         }
@@ -450,7 +450,7 @@ impl Worker {
         if !self.sole_voter.is_enabled() && membership.voter_ids().eq([self.node_id]) {
             self.sole_voter.try_enable(self.node_id, &self.raft, &self.shared).await;
         }
-        let ready = membership.learner_ids().find(|id| {
+        let ready = membership.non_write_voter_ids().find(|id| {
             membership.get_node(id).is_some_and(|peer| peer.promote) && self.in_sync(*id)
         });
         if let Some(id) = ready {

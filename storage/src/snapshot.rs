@@ -9,7 +9,7 @@
 //! trailer (last)   rows u64 | bytes of keys and values u64
 //! ```
 //! Integers are little-endian. The rows are engine rows (see `keys`): metadata tables first, then
-//! history blocks in order, without pruned changes. `start` and `compressed` need format version 5.
+//! history blocks in order, without pruned changes.
 //!
 //! A later snapshot can *continue* an interrupted one. It has all the metadata again, but only the
 //! history that is missing. See [`Export::resume`].
@@ -187,7 +187,7 @@ pub fn is_continuation(chunk: &[u8]) -> bool {
     decode_first(chunk).is_ok_and(|(_, start)| start.is_some_and(|it| it.from != Rev::default()))
 }
 
-/// Compresses an exported chunk, if that saves an eighth. The importer needs format version 5.
+/// Compresses an exported chunk, if that saves an eighth.
 #[must_use]
 pub fn compress(chunk: Vec<u8>) -> Vec<u8> {
     let Some((&[ROWS, a, b, c, d, ..], rows)) = chunk.split_first_chunk::<PAYLOAD_OFFSET>() else {

@@ -21,8 +21,8 @@ pub type FormatVersion = u16;
 pub const FORMAT_VERSION_MIN: FormatVersion = 1;
 /// The highest version that this build supports.
 pub const FORMAT_VERSION_MAX: FormatVersion = 6;
-/// The version from which a snapshot transfer can be resumed and compressed.
-pub const RESUME_VERSION: FormatVersion = 5;
+/// The format version of the oldest build that this one connects to. Older data still opens.
+pub const PEER_VERSION_MIN: FormatVersion = 6;
 /// The version from which the leader enforces the quota, and users and roles have a size limit.
 pub(crate) const LIMITS_VERSION: FormatVersion = 3;
 

@@ -25,7 +25,6 @@ use tokio::{
 };
 use tripod_storage::{
     apply::StateMachine, codec, command::Command, engine::Engine, snapshot::Header,
-    version::RESUME_VERSION,
 };
 
 use crate::{
@@ -284,13 +283,12 @@ impl Fetcher<'_> {
         }
     }
 
-    /// Also returns whether the peer can resume a snapshot.
     async fn connect(
         &self,
         id: NodeId,
         peer: &Peer,
         lane: Lane,
-    ) -> io::Result<(Box<dyn PeerStream>, bool)> {
+    ) -> io::Result<Box<dyn PeerStream>> {
         let hello = Hello {
             versions: VersionRange::up_to(self.config.format_version_max),
             lane,
@@ -300,15 +298,14 @@ impl Fetcher<'_> {
         };
         let connect = async {
             let mut stream = self.transport.connect(&peer.peer_urls, lane).await?;
-            let versions = handshake(&mut stream, &hello).await?;
-            Ok((stream, versions.negotiate(hello.versions) >= Some(RESUME_VERSION)))
+            handshake(&mut stream, &hello).await.map(|()| stream)
         };
         timeout(CONNECT_TIMEOUT, connect).await?
     }
 
     /// Has member `id` commit an empty command, and returns its index. Fails unless it leads.
     async fn commit_barrier(&self, id: NodeId, peer: &Peer) -> io::Result<u64> {
-        let (mut stream, _) = self.connect(id, peer, Lane::Forward).await?;
+        let mut stream = self.connect(id, peer, Lane::Forward).await?;
         let batch = Batch::from_commands(vec![Command::Noop]);
         stream.write_all(&wire::encode_frame(kind::FORWARD, 0, &[batch.bytes()])?).await?;
         stream.flush().await?;
@@ -321,9 +318,9 @@ impl Fetcher<'_> {
 
     async fn fetch(&self, id: NodeId, peer: &Peer, index_min: u64) -> io::Result<Fetched> {
         let incoming = start_receiving(&self.snapshots).await?;
-        let (stream, can_resume) = self.connect(id, peer, Lane::FetchSnapshot).await?;
+        let stream = self.connect(id, peer, Lane::FetchSnapshot).await?;
         let (reader, mut writer) = tokio::io::split(stream);
-        let (mut frames, resume) = (FrameReader::new(reader), can_resume.then_some(&mut writer));
+        let mut frames = FrameReader::new(reader);
         let accept = |header: &Header| {
             let applied = last_applied(header)?;
             if applied.index < index_min {
@@ -335,7 +332,7 @@ impl Fetcher<'_> {
             Ok(applied)
         };
         let (received, landmarks, applied) =
-            download_snapshot(&self.snapshots, incoming, &mut frames, resume, accept).await?;
+            download_snapshot(&self.snapshots, incoming, &mut frames, &mut writer, accept).await?;
         self.check_same_history(applied, &landmarks)?;
         tracing::info!(member = id, %applied, "fetched snapshot from peer");
         Ok(Fetched { received, landmarks: landmarks.up_to(Some(applied)), applied })

@@ -73,7 +73,7 @@ pub(crate) enum Reply {
     HigherVote(Vote),
     /// The receiver rejected the transfer. The sender may retry.
     Rejected(String),
-    /// Replaces the first `Continue` from format version 5. Holds what the receiver already has.
+    /// The receiver is ready for the first chunk. Holds what the receiver already has.
     Resume(Option<Progress>),
 }
 
@@ -305,7 +305,7 @@ impl Outgoing {
         self.state.read().size_in_use_bytes()
     }
 
-    /// Uses format version 5. Omits what member `to` has according to `progress`, if that belongs to
+    /// Omits what member `to` has according to `progress`, if that belongs to
     /// the history with these `landmarks`.
     pub(crate) fn resume(
         &mut self,

@@ -117,8 +117,6 @@ struct Shared {
     durable: DurableIndex,
     fatal: Fatal,
     syncs: AtomicU64,
-    /// See [`LogStore::last_index_handle`].
-    last_index: Arc<AtomicU64>,
     metrics: LogMetrics,
 }
 
@@ -192,7 +190,6 @@ impl LogStore {
             durable,
             fatal,
             syncs: AtomicU64::new(0),
-            last_index: Arc::default(),
             metrics: LogMetrics::default(),
         };
         Ok(Self { shared: Arc::new(shared) })
@@ -327,12 +324,6 @@ impl LogStore {
     /// cluster.
     pub(crate) fn has_only_initial_entry(&self) -> bool {
         self.shared.inner.lock().last.is_none_or(|last| last.index == 0)
-    }
-
-    /// Returns a shared counter with the last index appended since startup, for the replication
-    /// streams.
-    pub(crate) fn last_index_handle(&self) -> Arc<AtomicU64> {
-        self.shared.last_index.clone()
     }
 
     /// Saves the membership so that it survives the purge of its entries.
@@ -549,11 +540,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if self.shared.fatal.has_failed() {
             return Err(io::Error::other("member is stopping after a fatal error"));
         }
-        let (written, last) = {
-            let mut inner = self.shared.inner.lock();
-            (inner.append(entries), inner.last)
-        };
-        self.shared.last_index.store(last.map_or(0, |last| last.index), Ordering::Relaxed);
+        let written = self.shared.inner.lock().append(entries);
         let written = written.map_err(|error| self.report(&error))?;
         self.shared.metrics.bytes.fetch_add(written.bytes, Ordering::Relaxed);
         let is_single_member =

@@ -23,7 +23,7 @@ impl Drop for PauseGuard<'_> {
 impl Worker {
     /// Transfers leadership to `to`.
     ///
-    /// openraft cannot abort a transfer: the leader rejects writes and sends no heartbeats until
+    /// A transfer cannot be aborted: the leader rejects writes and sends no heartbeats until
     /// the next election. The transfer therefore starts only once the target is responsive and
     /// fully caught up. Proposals are paused briefly to let it catch up.
     pub(super) async fn transfer(&self, to: NodeId) -> Result<(), MemberError> {

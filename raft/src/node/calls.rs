@@ -120,7 +120,7 @@ impl RaftNode {
             Change::Remove(id) if membership.get_node(id).is_some() => Some(MemberError::NotFound),
             // An auto-promoting learner is rejected with the same error, so exclude it.
             Change::Promote(id)
-                if membership.learner_ids().any(|learner| learner == *id)
+                if membership.non_write_voter_ids().any(|learner| learner == *id)
                     && membership.get_node(id).is_some_and(|peer| !peer.promote) =>
             {
                 Some(MemberError::NotLearner)

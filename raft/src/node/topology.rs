@@ -23,7 +23,7 @@ pub struct SiteLoss {
 impl RaftNode {
     /// Subscribes to this member's leadership changes.
     pub fn leadership(&self) -> Leadership {
-        Leadership::new(self.inner.raft.server_metrics())
+        Leadership::new(self.inner.leader_states.clone())
     }
 
     /// Sets a member's center and site.

@@ -12,18 +12,12 @@
 
 use std::{
     collections::{BTreeSet, VecDeque},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::Arc,
     time::Duration,
 };
 
 use futures_util::{Stream, StreamExt as _, stream::BoxStream};
-use openraft::{
-    errors::RPCError,
-    raft::{AppendEntriesResponse, StreamAppendResult},
-};
+use openraft::{errors::RPCError, raft::AppendResult};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tripod_storage::codec;
 
@@ -31,7 +25,7 @@ use crate::{
     metrics::PeerMetrics,
     peer::{
         link::{DISTANT_ROUND_TRIP, LinkError, Pipeline, malformed},
-        wire::{self, AppendRequest, transfer_time},
+        wire::{self, AppendReply, AppendRequest, transfer_time},
     },
     types::{LogId, NodeId, Payload, TypeConfig, Vote},
 };
@@ -49,9 +43,10 @@ const ASKING_BYTES_MIN: usize = 32 << 10;
 /// Maximum number of empty requests in that round trip.
 const QUESTIONS_MAX: usize = 64;
 
+/// The peer's answer to a request, or why there is none.
+type Response = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 /// Responses in request order. The last one may be an error.
-pub(crate) type AppendResponses<'s> =
-    BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+pub(crate) type AppendResponses<'s> = BoxStream<'s, Response>;
 
 /// Returns the vote that a leader or candidate with the vote `own` adopts when `peer` responds with `seen`.
 ///
@@ -88,21 +83,18 @@ impl Span {
         Self { prev, last, vote: request.vote, is_prev_acknowledged }
     }
 
-    /// Reports a peer that has lost an entry which it acknowledged. It still catches up, but writes
+    /// Converts the `reply` of member `id`, and handles a vote that this leader has lost, with
+    /// [`adopted_vote`].
+    ///
+    /// Also reports a peer that has lost an entry which it acknowledged. It still catches up, but writes
     /// that were committed with its help may be on fewer members than a quorum until then.
-    /// Also handles a vote that this leader has lost, with [`adopted_vote`].
-    pub(super) fn check_reversion(
-        self,
-        response: &mut AppendEntriesResponse<TypeConfig>,
-        id: NodeId,
-        peer: &PeerMetrics,
-    ) {
+    pub(super) fn result(self, mut reply: AppendReply, id: NodeId, peer: &PeerMetrics) -> Response {
         let (term, mut acknowledged) = (self.vote.leader_id.term, peer.acknowledged.lock());
-        match (response, self.prev, self.last) {
-            (AppendEntriesResponse::Success, _, Some(last)) if last.leader_id.term == term => {
+        match (&mut reply, self.prev, self.last) {
+            (AppendReply::Success, _, Some(last)) if last.leader_id.term == term => {
                 *acknowledged = (*acknowledged).max(Some((term, last.index)));
             }
-            (AppendEntriesResponse::Conflict, Some(prev), _)
+            (AppendReply::Conflict, Some(prev), _)
                 if self.is_prev_acknowledged && acknowledged.take().is_some() =>
             {
                 tracing::warn!(
@@ -112,11 +104,12 @@ impl Span {
                      restored from a snapshot of its machine, replace the member"
                 );
             }
-            (AppendEntriesResponse::HigherVote(seen), ..) => {
+            (AppendReply::HigherVote(seen), ..) => {
                 *seen = adopted_vote(self.vote, *seen, id);
             }
             _ => {}
         }
+        reply.into_result(self.prev, self.last).map_err(|error| malformed(&error))
     }
 }
 
@@ -139,8 +132,6 @@ pub(crate) struct AppendStream<'s, S> {
     responded_at: Instant,
     /// Timeout for a response, in addition to the time that the request may take to get there.
     timeout: Duration,
-    /// Index of the last entry in the local log.
-    last_log_index: Arc<AtomicU64>,
 }
 
 impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<'s, S> {
@@ -149,7 +140,6 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
         metrics: Arc<PeerMetrics>,
         input: S,
         timeout: Duration,
-        last_log_index: Arc<AtomicU64>,
     ) -> Self {
         let (input_closed, in_flight, responded_at) = (false, VecDeque::new(), Instant::now());
         Self {
@@ -161,7 +151,6 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
             in_flight,
             responded_at,
             timeout,
-            last_log_index,
         }
     }
 
@@ -169,16 +158,14 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
     pub(crate) fn into_responses(self) -> AppendResponses<'s> {
         let next = |stream: Option<Self>| async move {
             let mut stream = stream?;
-            let (response, should_continue) = stream.next().await?;
+            let response = stream.next().await?;
+            let should_continue = matches!(response, Ok(Ok(_)));
             Some((response, should_continue.then_some(stream)))
         };
         Box::pin(futures_util::stream::unfold(Some(self), next))
     }
 
-    /// Returns the next response and whether the stream continues.
-    async fn next(
-        &mut self,
-    ) -> Option<(Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>, bool)> {
+    async fn next(&mut self) -> Option<Response> {
         loop {
             let Some(first) = self.in_flight.front() else {
                 if self.input_closed {
@@ -189,64 +176,44 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
                 let is_guess =
                     !std::mem::replace(&mut self.has_sent, true) && !span.is_prev_acknowledged;
                 if is_guess && entry_bytes(&request) >= ASKING_BYTES_MIN {
-                    let refusal = match self.drop_known_entries(&mut request).await {
-                        Ok(refusal) => refusal,
-                        Err(error) => return Some((Err(error), false)),
-                    };
-                    if let Some(mut response) = refusal {
-                        span.check_reversion(&mut response, self.pipeline.target(), &self.metrics);
-                        return Some((
-                            Ok(response.into_stream_result(span.prev, span.last)),
-                            false,
-                        ));
+                    match self.drop_known_entries(&mut request).await {
+                        Ok(None) => {}
+                        Ok(Some(refusal)) => {
+                            return Some(span.result(
+                                refusal,
+                                self.pipeline.target(),
+                                &self.metrics,
+                            ));
+                        }
+                        Err(error) => return Some(Err(error)),
                     }
                 }
                 if let Err(error) = self.send(span, request).await {
-                    return Some((Err(error), false));
+                    return Some(Err(error));
                 }
                 continue;
             };
             let deadline =
                 first.sent_at.max(self.responded_at) + self.timeout + transfer_time(first.bytes);
             let last = self.in_flight.back().map_or(first.sent_at, |last| last.sent_at);
-            let round_trip = self.metrics.last_round_trip();
-            // A commit-only request suppresses the response before it (see `is_ambiguous`), so do
-            // not send one when that response is about to arrive.
-            let sent =
-                self.in_flight.back().and_then(|last| last.span.last).map_or(0, |last| last.index);
-            let (has_more, due) = (
-                self.last_log_index.load(Ordering::Relaxed) > sent,
-                first.sent_at + round_trip / 2,
-            );
-            let is_due = due <= Instant::now();
-            let can_pipeline = !self.input_closed
+            let may_send = !self.input_closed
                 && self.in_flight.len() < IN_FLIGHT_MAX
-                && round_trip >= DISTANT_ROUND_TRIP
+                && self.metrics.last_round_trip() >= DISTANT_ROUND_TRIP
                 && self.bytes_in_flight() < IN_FLIGHT_BYTES_MAX;
-            let may_send = can_pipeline && (has_more || !is_due);
-            let recheck_at = if is_due { Instant::now() + BATCH_DELAY } else { due };
             let is_batching = may_send && last.elapsed() < BATCH_DELAY;
             tokio::select! {
                 biased;
-                response = self.pipeline.recv() => {
-                    let (result, should_continue) = self.handle_response(response);
-                    let is_suppressed = matches!(&result, Ok(Ok(matched)) if self.is_ambiguous(matched.as_ref()));
-                    if !(should_continue && is_suppressed) {
-                        return Some((result, should_continue));
-                    }
-                }
+                response = self.pipeline.recv() => return Some(self.handle_response(response)),
                 () = sleep_until(deadline) => {
-                    let error = self.pipeline.abort("request timed out");
-                    return Some((Err(error.into()), false));
+                    return Some(Err(self.pipeline.abort("request timed out").into()));
                 }
                 () = sleep_until(last + BATCH_DELAY), if is_batching => {}
-                () = sleep_until(recheck_at), if can_pipeline && !has_more && !is_batching => {}
                 request = self.input.next(), if may_send && !is_batching => match request {
                     None => self.input_closed = true,
                     Some(request) => {
                         let span = Span::new(&request, &self.metrics);
                         if let Err(error) = self.send(span, request).await {
-                            return Some((Err(error), false));
+                            return Some(Err(error));
                         }
                     }
                 },
@@ -254,21 +221,12 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
         }
     }
 
-    /// Returns whether the next in-flight request is commit-only, and so ends at the same entry.
-    ///
-    /// openraft identifies requests by their last entry. It would credit this response to the later
-    /// request too, and a read could then trust a deposed leader. The later response supersedes
-    /// this one.
-    fn is_ambiguous(&self, matched: Option<&LogId>) -> bool {
-        self.in_flight.front().is_some_and(|next| next.span.last.as_ref() <= matched)
-    }
-
     /// Asks the peer, with empty requests and in one round trip, how far its log matches `request`, and
     /// removes that part. Returns the peer's response instead if it would refuse the request.
     async fn drop_known_entries(
         &mut self,
         request: &mut AppendRequest,
-    ) -> Result<Option<AppendEntriesResponse<TypeConfig>>, RPCError<TypeConfig>> {
+    ) -> Result<Option<AppendReply>, RPCError<TypeConfig>> {
         let (term, entries) = (request.vote.leader_id.term, &request.entries);
         let terms = entries.iter().map(|entry| entry.log_id.leader_id.term);
         let counts = prefix_lengths(&terms.take_while(|it| *it < term).collect::<Vec<_>>());
@@ -286,7 +244,7 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
             let body = body.unwrap_or_else(|_| Err(self.pipeline.abort("request timed out")))?;
             match codec::decode(&body).map_err(|error| malformed(&error))? {
                 _ if refusal.is_some() => {}
-                AppendEntriesResponse::Success => known = Some(count),
+                AppendReply::Success => known = Some(count),
                 response => refusal = Some(response),
             }
         }
@@ -314,29 +272,13 @@ impl<'s, S: Stream<Item = AppendRequest> + Send + Unpin + 'static> AppendStream<
     }
 
     /// Matches a response to the oldest in-flight request.
-    fn handle_response(
-        &mut self,
-        response: Result<bytes::Bytes, LinkError>,
-    ) -> (Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>, bool) {
-        let Some(InFlight { span: span @ Span { prev, last, .. }, .. }) =
-            self.in_flight.pop_front()
-        else {
-            return (Err(self.pipeline.abort("unsolicited response").into()), false);
+    fn handle_response(&mut self, response: Result<bytes::Bytes, LinkError>) -> Response {
+        let Some(InFlight { span, .. }) = self.in_flight.pop_front() else {
+            return Err(self.pipeline.abort("unsolicited response").into());
         };
         self.responded_at = Instant::now();
-        let response = response.map_err(RPCError::from);
-        let response =
-            response.and_then(|body| codec::decode(&body).map_err(|error| malformed(&error)));
-        let mut response: AppendEntriesResponse<TypeConfig> = match response {
-            Ok(response) => response,
-            Err(error) => return (Err(error), false),
-        };
-        span.check_reversion(&mut response, self.pipeline.target(), &self.metrics);
-        // After a partial success, the requests that follow no longer match the peer's log.
-        let is_complete = !matches!(&response, AppendEntriesResponse::PartialSuccess(matched) if *matched != last);
-        let result = response.into_stream_result(prev, last);
-        let should_continue = result.is_ok() && is_complete;
-        (Ok(result), should_continue)
+        let reply = codec::decode(&response?).map_err(|error| malformed(&error))?;
+        span.result(reply, self.pipeline.target(), &self.metrics)
     }
 }
 
@@ -385,10 +327,9 @@ mod tests {
             (Vote::new_committed(2, 7), Vote::new(2, 9)),
         ] {
             let (prev, last, is_prev_acknowledged) = (None, None, false);
-            let mut response = AppendEntriesResponse::HigherVote(seen);
             let span = Span { prev, last, vote: own, is_prev_acknowledged };
-            span.check_reversion(&mut response, 9, &PeerMetrics::default());
-            assert!(matches!(response, AppendEntriesResponse::HigherVote(it) if it == want));
+            let result = span.result(AppendReply::HigherVote(seen), 9, &PeerMetrics::default());
+            assert_eq!(result.unwrap(), Err(openraft::raft::AppendError::HigherVote(want)));
         }
     }
 }

@@ -55,18 +55,15 @@ pub struct ClusterMember {
     pub is_learner: bool,
 }
 
-/// Performs the client side of the peer handshake, and returns the peer's versions.
-pub(crate) async fn handshake(
-    stream: &mut Box<dyn PeerStream>,
-    hello: &Hello,
-) -> io::Result<VersionRange> {
+/// Performs the client side of the peer handshake.
+pub(crate) async fn handshake(stream: &mut Box<dyn PeerStream>, hello: &Hello) -> io::Result<()> {
     stream.write_all(&hello.encode()).await?;
     stream.flush().await?;
     let mut welcome = [0; WELCOME_BYTES];
     stream.read_exact(&mut welcome).await.map_err(explain_eof)?;
     let welcome = Welcome::decode(&welcome)?;
     if welcome.status == Status::Accepted {
-        Ok(welcome.versions)
+        Ok(())
     } else {
         Err(wire::rejection_error(hello, &welcome))
     }

@@ -24,7 +24,6 @@ use tokio::{
     sync::{mpsc, oneshot},
     time::{Instant, timeout_at},
 };
-use tripod_storage::codec;
 
 use self::backoff::{BACKOFF_MAX, Backoff};
 use crate::{
@@ -91,7 +90,7 @@ impl From<LinkError> for RPCError<TypeConfig> {
 }
 
 /// Converts a response decoding error to an RPC error.
-pub(crate) fn malformed(error: &codec::Error) -> RPCError<TypeConfig> {
+pub(crate) fn malformed(error: &(impl std::error::Error + 'static)) -> RPCError<TypeConfig> {
     RPCError::Network(NetworkError::new(error))
 }
 
@@ -138,12 +137,6 @@ impl Dialer {
                 Err(LinkError::NotSent(error.to_string()))
             }
         }
-    }
-
-    /// Returns whether the last handshake with `id` allows resumable snapshots.
-    pub(crate) fn can_resume(&self, id: NodeId) -> bool {
-        let version = self.counters.peers.get(id).format_version_max().unwrap_or_default();
-        version.min(self.versions.range().max) >= tripod_storage::version::RESUME_VERSION
     }
 
     /// Connects to `target` and performs the handshake.

@@ -12,8 +12,8 @@ use openraft::{
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
     network::{RPCOption, stream_append_sequential},
     raft::{
-        AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-        VoteRequest, VoteResponse,
+        AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+        VoteResponse,
     },
 };
 use parking_lot::Mutex;
@@ -30,7 +30,7 @@ use crate::{
         info::ClusterInfo,
         link::{Dialer, ExclusiveLink, SharedLink, malformed},
         transport::Lane,
-        wire::{self, AppendRequest, kind},
+        wire::{self, AppendRequest, Candidacy, kind},
     },
     types::{NodeId, Peer, TypeConfig, Vote},
 };
@@ -159,7 +159,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         &mut self,
         request: AppendRequest,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         self.network.dialer.check_not_silent()?;
         // Entries use `stream_append`, so this is a heartbeat.
         let control = self.network.shared(self.target, Lane::Control);
@@ -183,7 +183,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
             peer.late_heartbeats.record(true);
             *peer.late_heartbeat_at.lock() = Some(sent);
         }
-        // Set before awaiting, because the caller may drop this future before the deadline.
+        // Stays set if the request fails.
         self.pending_heartbeat = control
             .response_count()
             .map(|response_count| PendingHeartbeat { sent, response_count });
@@ -192,9 +192,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let reply = control.request(encode, sent + option.hard_ttl()).await?;
         self.pending_heartbeat = None;
         peer.late_heartbeats.record(false);
-        let mut response = codec::decode(&reply).map_err(|error| malformed(&error))?;
-        span.check_reversion(&mut response, self.target, &peer);
-        Ok(response)
+        let reply = codec::decode(&reply).map_err(|error| malformed(&error))?;
+        span.result(reply, self.target, &peer)
     }
 
     fn stream_append<'s, S>(
@@ -210,9 +209,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         }
         let metrics = self.network.dialer.counters.peers.get(self.target);
         let (pipeline, timeout) = (self.exclusive.pipeline(), self.network.append_timeout);
-        let last_log_index = self.network.log.last_index_handle();
-        let responses =
-            AppendStream::new(pipeline, metrics, input, timeout, last_log_index).into_responses();
+        let responses = AppendStream::new(pipeline, metrics, input, timeout).into_responses();
         Box::pin(std::future::ready(Ok(responses)))
     }
 
@@ -221,7 +218,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let response: VoteResponse<_> = self.call(kind::VOTE, &request, option.hard_ttl()).await?;
+        let response: VoteResponse<_> =
+            self.call(kind::VOTE, &Candidacy::from(&request), option.hard_ttl()).await?;
         Ok(VoteResponse {
             vote: adopted_vote(request.vote, response.vote, self.target),
             ..response
@@ -239,7 +237,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
         }
         let peer = counters.peers.get(self.target);
         peer.pre_votes.sent(&request, Instant::now() + option.hard_ttl());
-        let response = self.call(kind::PRE_VOTE, &request, option.hard_ttl()).await;
+        let response =
+            self.call(kind::PRE_VOTE, &Candidacy::from(&request), option.hard_ttl()).await;
         peer.pre_votes.ended();
         let response: VoteResponse<_> = response?;
         // The request is for the next term.

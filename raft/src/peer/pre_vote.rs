@@ -1,7 +1,7 @@
 //! Breaks the tie between two members whose pre-vote requests cross.
 //!
 //! Both would get the other's grant, campaign in one term and split the vote. Between distant members,
-//! that can happen several times in a row, because openraft checks its election timer on a coarse tick.
+//! that can happen several times in a row, because the round trip is as long as the range of the random delays.
 //! Refusing a pre-vote is always safe.
 
 use openraft::raft::VoteRequest;

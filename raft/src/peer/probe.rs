@@ -104,7 +104,6 @@ async fn probe(
     let encode = |request| wire::encode_frame(kind::PROBE, request, &[advertised_urls]);
     let response = link.request(encode, sent + TIMEOUT).await;
     let metrics = shared.counters.peers.get(id);
-    // The previous release responds with an empty body.
     match response.as_ref().ok().and_then(|body| codec::decode(body).ok()) {
         Some(latencies) => *metrics.latencies.lock() = latencies,
         // A slow disk can delay one probe that long. After two, its report is outdated.

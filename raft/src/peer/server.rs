@@ -20,7 +20,6 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt as _, stream::FuturesOrdered};
-use openraft::raft::AppendEntriesResponse;
 use parking_lot::{Mutex, RwLock};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
@@ -43,8 +42,8 @@ use crate::{
         network::{CallHandler, Network},
         transport::{Lane, PeerIdentity, PeerStream},
         wire::{
-            self, CallReply, ForwardReply, Frame, FrameBudget, FrameReader, HELLO_BYTES, Hello,
-            ReadIndexReply, Status, Welcome, kind, transfer_time,
+            self, AppendReply, CallReply, ForwardReply, Frame, FrameBudget, FrameReader,
+            HELLO_BYTES, Hello, ReadIndexReply, Status, Welcome, kind, transfer_time,
         },
     },
     request::{
@@ -362,12 +361,13 @@ impl PeerServer {
         // So a new leader must neither use that index, as it would for any request, nor pass it on.
         let (term, local) = (request.vote.leader_id.term, self.vote_and_committed().0);
         if term < local.leader_id.term {
-            let reply = AppendEntriesResponse::<crate::types::TypeConfig>::HigherVote(local);
-            return reply_frame(frame.id, &reply).map(Some);
+            return reply_frame(frame.id, &AppendReply::HigherVote(local)).map(Some);
         }
         request.leader_commit.take_if(|committed| committed.leader_id.term < term);
-        let Ok(reply) = self.raft.append_entries(request).await else { return Ok(None) };
-        if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
+        let Ok(reply) = self.raft.append_entries(request).await.map(AppendReply::from) else {
+            return Ok(None);
+        };
+        if !matches!(reply, AppendReply::HigherVote(_)) {
             self.shared.counters.peers.get(from).record_leader_contact();
         }
         reply_frame(frame.id, &reply).map(Some)
@@ -447,6 +447,10 @@ impl PeerServer {
             kind::VOTE | kind::PRE_VOTE => {
                 let request = wire::decode_vote(&body)?;
                 self.check_not_wiped(from, request.last_log_id).await?;
+                let local = self.raft.with_raft_state(|state| *state.vote_ref()).await;
+                let Ok(request) = local.map(|vote| request.into_request(vote)) else {
+                    return Ok(None);
+                };
                 let peer = self.shared.counters.peers.get(from);
                 let (is_refused, response) = match frame.kind {
                     kind::VOTE => (false, self.raft.vote(request).await),

@@ -7,21 +7,24 @@
 //!   receiver ID (8), CRC-32C (4);
 //! - frame: body length (4), CRC-32C of the rest (4), kind (1), request ID (8), body.
 //!
-//! Version 1 sends zero as the number of higher versions, and ignores it. The frame layout is the same in
-//! all versions so far.
+//! The lane or status also has the bit [`HELD_BACK`].
 //!
 //! Decoders never allocate based on an untrusted length and never panic.
 
+mod raft;
 mod reader;
 
 use std::io;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use openraft::raft::{TransferLeaderRequest, VoteRequest};
+use openraft::raft::TransferLeaderRequest;
 use serde::{Deserialize, Serialize};
-use tripod_storage::{codec, snapshot::CHUNK_BYTES_TARGET};
+use tripod_storage::{codec, version::PEER_VERSION_MIN};
 
-pub(crate) use self::reader::{FrameBudget, FrameReader, transfer_time};
+pub(crate) use self::{
+    raft::{AppendReply, Candidacy},
+    reader::{FrameBudget, FrameReader, transfer_time},
+};
 use crate::{
     error::{CallError, ReadError},
     log::record,
@@ -32,6 +35,10 @@ use crate::{
 
 /// First bytes of a connection.
 const MAGIC: [u8; 8] = *b"TRIPODp\n";
+
+/// Set if the sender's versions end below [`PEER_VERSION_MIN`] because of `cluster-version-max`. Without
+/// it, such a range comes from a build that is too old.
+const HELD_BACK: u8 = 0x80;
 
 /// Size of the handshake request.
 pub(crate) const HELLO_BYTES: usize = 40;
@@ -139,7 +146,7 @@ impl Hello {
 
     pub(crate) fn decode(bytes: &[u8; HELLO_BYTES]) -> Result<Self, Malformed> {
         let mut cursor = verify_handshake(bytes)?;
-        let (versions, lane) = get_versions(&mut cursor);
+        let (versions, lane) = get_versions(&mut cursor)?;
         Ok(Self {
             versions,
             lane: Lane::from_byte(lane).ok_or(Malformed("unknown lane"))?,
@@ -164,7 +171,7 @@ impl Welcome {
 
     pub(crate) fn decode(bytes: &[u8; WELCOME_BYTES]) -> Result<Self, Malformed> {
         let mut cursor = verify_handshake(bytes)?;
-        let (versions, byte) = get_versions(&mut cursor);
+        let (versions, byte) = get_versions(&mut cursor)?;
         let status = Status::ALL.iter().find(|(other, _)| *other == byte);
         let status = status.map_or(Status::Unknown, |(_, status)| *status);
         Ok(Self { versions, status, id: cursor.get_u64_le() })
@@ -174,15 +181,22 @@ impl Welcome {
 /// Writes a version range and the lane or status byte that lies between its two fields.
 fn put_versions(cursor: &mut &mut [u8], versions: VersionRange, between: u8) {
     cursor.put_u16_le(versions.min);
-    cursor.put_u8(between);
+    cursor.put_u8(if versions.max < PEER_VERSION_MIN { between | HELD_BACK } else { between });
     cursor.put_u8(u8::try_from(versions.max.saturating_sub(versions.min)).unwrap_or(u8::MAX));
 }
 
 /// Reads what [`put_versions`] writes.
-fn get_versions(cursor: &mut &[u8]) -> (VersionRange, u8) {
+fn get_versions(cursor: &mut &[u8]) -> Result<(VersionRange, u8), Malformed> {
     let (min, between, higher) = (cursor.get_u16_le(), cursor.get_u8(), cursor.get_u8());
-    (VersionRange { min, max: min.saturating_add(higher.into()) }, between)
+    let versions = VersionRange { min, max: min.saturating_add(higher.into()) };
+    if versions.max < PEER_VERSION_MIN && between & HELD_BACK == 0 {
+        return Err(Malformed(OLD_PEER_ERROR));
+    }
+    Ok((versions, between & !HELD_BACK))
 }
+
+const OLD_PEER_ERROR: &str = "the peer's format version is too old for a rolling upgrade: stop all \
+    members, then start them with this build";
 
 /// An etcd member responds to the handshake with HTTP.
 const HTTP_PEER_ERROR: &str = "the peer is an HTTP server, such as etcd; etcd and Tripod members cannot form a cluster: \
@@ -234,7 +248,7 @@ pub(crate) mod kind {
     pub(crate) const PROBE: u8 = 13;
     /// A leading part of a snapshot chunk. The next [`SNAPSHOT_CHUNK`] completes it.
     pub(crate) const SNAPSHOT_PART: u8 = 14;
-    /// From format version 5, what a member that fetches a snapshot already has.
+    /// What a member that fetches a snapshot already has.
     pub(crate) const SNAPSHOT_PROGRESS: u8 = 15;
     /// A request to become a member, which may follow the cluster information.
     pub(crate) const JOIN: u8 = 16;
@@ -265,12 +279,8 @@ pub(crate) fn encode_frame(kind: u8, id: u64, parts: &[&[u8]]) -> Result<BytesMu
 }
 
 /// Returns the kind and body of each frame that carries a snapshot chunk, in parts of `part_bytes`.
-///
-/// Builds before format version 3 do not know [`kind::SNAPSHOT_PART`], so by default it is used only for
-/// a chunk that exceeds a frame, which they cannot receive either way.
-pub(crate) fn chunk_frames(chunk: &[u8], part_bytes: Option<usize>) -> Vec<(u8, &[u8])> {
-    let default = if chunk.len() <= FRAME_BYTES_MAX { FRAME_BYTES_MAX } else { CHUNK_BYTES_TARGET };
-    let parts = chunk.chunks(part_bytes.unwrap_or(default).min(FRAME_BYTES_MAX));
+pub(crate) fn chunk_frames(chunk: &[u8], part_bytes: usize) -> Vec<(u8, &[u8])> {
+    let parts = chunk.chunks(part_bytes.min(FRAME_BYTES_MAX));
     let mut frames: Vec<_> = parts.map(|part| (kind::SNAPSHOT_PART, part)).collect();
     frames.last_mut().into_iter().for_each(|last| last.0 = kind::SNAPSHOT_CHUNK);
     frames
@@ -388,9 +398,8 @@ pub(crate) fn check_bounds(
 }
 
 /// Reads a vote or pre-vote request.
-pub(crate) fn decode_vote(body: &[u8]) -> Result<VoteRequest<TypeConfig>, Malformed> {
-    let request: VoteRequest<TypeConfig> =
-        codec::decode(body).map_err(|_| Malformed("invalid vote request"))?;
+pub(crate) fn decode_vote(body: &[u8]) -> Result<Candidacy, Malformed> {
+    let request: Candidacy = codec::decode(body).map_err(|_| Malformed("invalid vote request"))?;
     check_bounds(Some(&request.vote), [request.last_log_id])?;
     Ok(request)
 }
@@ -494,15 +503,23 @@ mod tests {
         assert_eq!(Welcome::decode(&welcome.encode()).unwrap(), welcome);
     }
 
-    /// Version 1 requires 1 in the version field, and writes zero in the byte that it ignores.
     #[test]
-    fn handshake_is_compatible_with_version_1() {
-        for (max, ignored) in [(1, 0), (2, 1)] {
-            let (versions, lane) = (VersionRange::up_to(max), Lane::Forward);
-            let hello = Hello { versions, lane, cluster_id: 9, from: 1, to: 2 };
-            assert_eq!(hello.encode()[8..12], [1, 0, lane.to_byte(), ignored]);
-            let welcome = Welcome { versions, status: Status::Removed, id: 7 };
-            assert_eq!(welcome.encode()[8..12], [1, 0, 4, ignored]);
+    fn handshake_refuses_only_builds_before_the_oldest_peer_version() {
+        let hello = |max| Hello {
+            versions: VersionRange::up_to(max),
+            lane: Lane::Forward,
+            cluster_id: 9,
+            from: 1,
+            to: 2,
+        };
+        let lane = Lane::Forward.to_byte();
+        assert_eq!(hello(6).encode()[8..12], [1, 0, lane, 5]);
+        for max in 1..PEER_VERSION_MIN {
+            let mut bytes = hello(max).encode();
+            assert_eq!(Hello::decode(&bytes).unwrap(), hello(max));
+            bytes[10] = lane;
+            write_checksum(&mut bytes);
+            assert_eq!(Hello::decode(&bytes).unwrap_err().0, OLD_PEER_ERROR);
         }
     }
 

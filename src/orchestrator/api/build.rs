@@ -1,12 +1,11 @@
 //! Generates the schema tables and the OpenAPI documents.
 //!
-//! Types, required fields and descriptions come from the `k8s-openapi` crate. Protobuf field
+//! Types, required fields and descriptions come from `schemas.json`, which
+//! `scripts/kubernetes-schemas` generates from the `k8s-openapi` crate. Protobuf field
 //! numbers and list merge keys come from `field_metadata.txt`, whose header documents its format.
 
 #[path = "build/documents.rs"]
 mod documents;
-#[path = "build/kinds.rs"]
-mod kinds;
 
 use std::{
     collections::BTreeMap,
@@ -45,17 +44,18 @@ struct FieldMetadata {
 }
 
 fn main() {
-    for file in ["build.rs", "build/documents.rs", "build/kinds.rs", "field_metadata.txt"] {
+    for file in ["build.rs", "build/documents.rs", "schemas.json", "field_metadata.txt"] {
         println!("cargo::rerun-if-changed={file}");
     }
     let out = PathBuf::from(std::env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
-    let mut definitions = kinds::definitions();
+    let schemas = std::fs::read("schemas.json").expect("failed to read schemas.json");
+    let [mut definitions, mut described]: [Definitions; 2] =
+        serde_json::from_slice(&schemas).expect("schemas.json has two maps of schemas");
     let metadata = parse_metadata(
         &std::fs::read_to_string("field_metadata.txt").expect("failed to read field_metadata.txt"),
     );
     relax_required(&mut definitions, &metadata);
     write(&out.join("types.rs"), &render_types(&definitions, &metadata));
-    let mut described = kinds::described();
     described.extend(definitions);
     documents::write(&out, &described);
 }

@@ -68,7 +68,7 @@ impl Export {
         machine.is_pinned_by(&self.pin)
     }
 
-    /// Makes the snapshot resumable, which needs format version 5, and continues the import with this
+    /// Makes the snapshot resumable, and continues the import with this
     /// `progress` if possible. Returns whether it does. Call it before the first chunk, and only with
     /// the progress of the same history.
     ///

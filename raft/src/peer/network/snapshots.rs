@@ -181,7 +181,6 @@ impl Client {
         let mut sender = Sender { pipeline: self.exclusive.pipeline(), window, in_flight };
         let reply = sender.request(kind::SNAPSHOT_BEGIN, &codec::encode(&begin)).await?;
         let transfer = transfer.unwrap_or_else(|| outgoing.start_transfer());
-        let is_resumable = matches!(reply, Reply::Resume(_));
         match reply {
             Reply::Done(vote) | Reply::HigherVote(vote) => {
                 transfer.complete(Instant::now());
@@ -191,7 +190,9 @@ impl Client {
                 let is_distant = is_other_site || peer.last_round_trip() >= DISTANT_ROUND_TRIP;
                 outgoing.resume(target, progress.as_ref(), &network.log.landmarks(), is_distant);
             }
-            Reply::Continue | Reply::Rejected(_) => {}
+            Reply::Continue | Reply::Rejected(_) => {
+                return Err(network_error("unexpected response to start of snapshot"));
+            }
         }
         tracing::info!(target, log_id = ?begin.meta.last_log_id, "sending snapshot");
         loop {
@@ -199,14 +200,13 @@ impl Client {
             outgoing = remaining;
             let Some(chunk) = chunk else { break };
             sender.poll()?;
-            let part_bytes = is_resumable.then_some(sender.window.bytes / 4);
-            for (kind, body) in wire::chunk_frames(&chunk, part_bytes) {
+            for (kind, body) in wire::chunk_frames(&chunk, sender.window.bytes / 4) {
                 sender.wait_below(usize::MAX).await?;
                 sender.send(kind, body).await?;
             }
         }
         sender.wait_below(1).await?;
-        if is_resumable && network.log.purged() > begin.meta.last_log_id {
+        if network.log.purged() > begin.meta.last_log_id {
             // The receiver would need a whole new snapshot. The next attempt sends only the difference.
             return Err(network_error("the log after the snapshot has been purged"));
         }

@@ -19,8 +19,7 @@
 //! A leader that has purged that index sends a snapshot, whose [`Landmarks`] are compared instead.
 //!
 //! Not detected: a reused term, if the leader sends entries but cannot be dialed, or if its first
-//! batch is more than [`TAIL_ENTRIES_MAX`] entries after the committed one. A leader of the
-//! previous release cannot be asked, so only the first check applies to it.
+//! batch is more than [`TAIL_ENTRIES_MAX`] entries after the committed one.
 
 use std::{
     cmp::Ordering,
@@ -320,9 +319,9 @@ impl PeerServer {
                 Some(CallReply::Response(entry)) => {
                     codec::decode(&entry).unwrap_or(EntryAt::Unknown)
                 }
-                // The previous release does not have this call.
-                Some(CallReply::UnknownKind) => EntryAt::Unknown,
-                Some(CallReply::Stopped | CallReply::TooLarge) => return Some(false),
+                Some(CallReply::Stopped | CallReply::TooLarge | CallReply::UnknownKind) => {
+                    return Some(false);
+                }
                 // A new leader sends entries just before it accepts calls.
                 None | Some(CallReply::NotLeader) => {
                     sleep(RETRY_BACKOFF).await;

@@ -66,26 +66,19 @@ async fn write_chunk(
     Err(io::Error::other(error))
 }
 
-/// Decodes the last frame of a snapshot. The previous release sends no body, and ignores it.
-fn landmarks(end: &Frame) -> Landmarks {
-    codec::decode(&end.body).unwrap_or_default()
-}
-
 /// Downloads a snapshot from a [`Lane::FetchSnapshot`] connection, unless `accept` rejects its
-/// header, which comes first. `resume` is the connection's writer if the peer can resume a transfer.
+/// header, which comes first.
 pub(crate) async fn download_snapshot<T>(
     snapshots: &SnapshotDir,
     mut incoming: Incoming,
     frames: &mut FrameReader<impl AsyncRead + Unpin>,
-    resume: Option<&mut (impl AsyncWrite + Unpin)>,
+    writer: &mut (impl AsyncWrite + Unpin),
     accept: impl Fn(&Header) -> io::Result<T>,
 ) -> io::Result<(Received, Landmarks, T)> {
-    if let Some(writer) = resume {
-        let progress = codec::encode(&incoming.progress());
-        let frame = wire::encode_frame(kind::SNAPSHOT_PROGRESS, 0, &[&progress])?;
-        timeout(FRAME_TIMEOUT, async { writer.write_all(&frame).await.and(writer.flush().await) })
-            .await??;
-    }
+    let progress = codec::encode(&incoming.progress());
+    let frame = wire::encode_frame(kind::SNAPSHOT_PROGRESS, 0, &[&progress])?;
+    timeout(FRAME_TIMEOUT, async { writer.write_all(&frame).await.and(writer.flush().await) })
+        .await??;
     let mut is_first = true;
     let landmarks = loop {
         let frame = frames.next_within(FRAME_TIMEOUT).await?;
@@ -98,7 +91,7 @@ pub(crate) async fn download_snapshot<T>(
             kind::SNAPSHOT_CHUNK | kind::SNAPSHOT_PART => {
                 incoming = write_chunk(snapshots, incoming, frame).await?;
             }
-            kind::SNAPSHOT_END => break landmarks(&frame),
+            kind::SNAPSHOT_END => break decode(&frame.body)?,
             other => return Err(unexpected(other)),
         }
     };
@@ -130,22 +123,19 @@ impl PeerServer {
         let dir = self.snapshots.clone();
         let mut outgoing = Box::new(Outgoing::new(dir, self.state.clone()));
         let transfer = outgoing.start_transfer();
-        if self.network.dialer().can_resume(to) {
-            let frame = reader.next_within(FRAME_TIMEOUT).await?;
-            let frame = frame.ok_or(io::ErrorKind::UnexpectedEof)?;
-            if frame.kind != kind::SNAPSHOT_PROGRESS {
-                return Err(unexpected(frame.kind));
-            }
-            let progress: Option<_> = decode(&frame.body)?;
-            let is_distant =
-                self.shared.counters.peers.get(to).last_round_trip() >= DISTANT_ROUND_TRIP;
-            outgoing.resume(to, progress.as_ref(), &self.log.landmarks(), is_distant);
+        let frame = reader.next_within(FRAME_TIMEOUT).await?;
+        let frame = frame.ok_or(io::ErrorKind::UnexpectedEof)?;
+        if frame.kind != kind::SNAPSHOT_PROGRESS {
+            return Err(unexpected(frame.kind));
         }
+        let progress: Option<_> = decode(&frame.body)?;
+        let is_distant = self.shared.counters.peers.get(to).last_round_trip() >= DISTANT_ROUND_TRIP;
+        outgoing.resume(to, progress.as_ref(), &self.log.landmarks(), is_distant);
         for id in 0.. {
             let (remaining, chunk) = outgoing.next().await.map_err(io::Error::other)?;
             outgoing = remaining;
             let Some(chunk) = chunk else { break };
-            for (kind, body) in wire::chunk_frames(&chunk, None) {
+            for (kind, body) in wire::chunk_frames(&chunk, wire::FRAME_BYTES_MAX) {
                 send(&mut writer, &wire::encode_frame(kind, id, &[body])?).await?;
             }
         }
@@ -178,7 +168,7 @@ impl PeerServer {
                 send(&mut writer, &reply_frame(frame.id, &busy)?).await?;
                 continue;
             };
-            self.receive_snapshot(from, begin, frame.id, &mut reader, &mut writer).await?;
+            self.receive_snapshot(begin, frame.id, &mut reader, &mut writer).await?;
         }
         Ok(())
     }
@@ -229,10 +219,14 @@ impl PeerServer {
                         .map_or_else(|| peer.peer_urls.clone(), |it| it.urls.to_vec());
                     let (mut frames, mut writer) =
                         dialer.connect(id, &urls, Lane::FetchSnapshot).await?;
-                    let resume = dialer.can_resume(id).then_some(&mut writer);
-                    let fetched =
-                        download_snapshot(&self.snapshots, incoming, &mut frames, resume, accept)
-                            .await?;
+                    let fetched = download_snapshot(
+                        &self.snapshots,
+                        incoming,
+                        &mut frames,
+                        &mut writer,
+                        accept,
+                    )
+                    .await?;
                     // The peer may be the one that has diverged, so only the leader's snapshot decides.
                     self.log.check_contained_in(&fetched.1).map(|()| fetched)
                 };
@@ -257,7 +251,6 @@ impl PeerServer {
     /// closes the connection.
     async fn receive_snapshot(
         &self,
-        from: NodeId,
         begin: SnapshotBegin,
         first_id: u64,
         reader: &mut Reader,
@@ -276,9 +269,7 @@ impl PeerServer {
         }
         tracing::info!(log_id = ?begin.meta.last_log_id, "receiving snapshot");
         let mut incoming = start_receiving(&self.snapshots).await?;
-        let can_resume = self.network.dialer().can_resume(from);
-        let reply = if can_resume { Reply::Resume(incoming.progress()) } else { Reply::Continue };
-        send(writer, &reply_frame(first_id, &reply)?).await?;
+        send(writer, &reply_frame(first_id, &Reply::Resume(incoming.progress()))?).await?;
         loop {
             let frame = reader.next_within(FRAME_TIMEOUT).await?;
             let Some(frame) = frame else { return Ok(()) };
@@ -298,7 +289,7 @@ impl PeerServer {
                         ));
                     }
                     let installed =
-                        self.install(begin.vote, begin.meta, received, landmarks(&frame));
+                        self.install(begin.vote, begin.meta, received, decode(&frame.body)?);
                     let Some(vote) = installed.await else {
                         return Ok(());
                     };
@@ -338,7 +329,7 @@ impl PeerServer {
                 entries: Vec::new(),
                 leader_commit: None,
             };
-            self.raft.append_entries(conflict).await.ok()?;
+            let _conflict = self.raft.append_entries(conflict).await.ok()?;
         }
         let snapshot =
             openraft::Snapshot { meta, snapshot: SnapshotData::Received(received, landmarks) };
@@ -361,9 +352,9 @@ mod tests {
         let header = state.export().next_chunk(&state).unwrap().unwrap();
         let bytes = wire::encode_frame(kind::SNAPSHOT_CHUNK, 0, &[&header]).unwrap();
         let reject = |_: &Header| Err::<(), _>(io::Error::other("behind"));
-        let (mut frames, resume) = (FrameReader::new(&bytes[..]), None::<&mut Vec<u8>>);
+        let (mut frames, mut sent) = (FrameReader::new(&bytes[..]), Vec::new());
         let result =
-            download_snapshot(&dir, dir.receive().unwrap(), &mut frames, resume, reject).await;
+            download_snapshot(&dir, dir.receive().unwrap(), &mut frames, &mut sent, reject).await;
         assert_eq!(result.unwrap_err().to_string(), "behind", "it must not wait for the rest");
     }
 }

@@ -15,9 +15,6 @@ use crate::keys::{put_varint, take_varint};
 const OVERHEAD_BYTES: usize = 24;
 
 /// The position of an entry in its batch. A batch takes effect with its `Whole` or `Last` entry.
-///
-/// Builds before format version 3 read only `Whole`. They stop on any batch that needs parts, so
-/// parts need not wait for the cluster version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Part {
     Whole = 1,

@@ -1,5 +1,7 @@
-//! Every kind that `k8s-openapi` defines, in every version and whether or not it is served. A new
-//! declaration in `src/kinds` therefore finds its schema. This list changes only with that crate.
+//! Prints `src/orchestrator/api/schemas.json`, so that no build compiles `k8s-openapi` twice.
+//!
+//! It has every kind of that crate, in every version and whether or not it is served. The
+//! descriptions are Kubernetes', under the Apache License 2.0.
 
 use k8s_openapi::{
     api, apiextensions_apiserver::pkg::apis::apiextensions, apimachinery::pkg::apis::meta,
@@ -7,10 +9,20 @@ use k8s_openapi::{
 };
 use schemars::generate::SchemaSettings;
 
-use super::Definitions;
+/// Schema definitions by their `k8s-openapi` name.
+type Definitions = serde_json::Map<String, serde_json::Value>;
+
+/// Prints both maps as an array, with one line per type.
+fn main() {
+    let maps = [definitions(), described()].map(|map| {
+        let lines: Vec<_> = map.iter().map(|(name, schema)| format!("{name:?}:{schema}")).collect();
+        lines.join(",\n")
+    });
+    println!("[{{\n{}\n}},{{\n{}\n}}]", maps[0], maps[1]);
+}
 
 /// Returns the schemas of the types that are described, but never decoded.
-pub(super) fn described() -> Definitions {
+fn described() -> Definitions {
     let mut generator = SchemaSettings::openapi3().into_generator();
     generator.subschema_for::<meta::v1::APIGroupList>();
     generator.subschema_for::<meta::v1::APIResourceList>();
@@ -23,7 +35,7 @@ pub(super) fn described() -> Definitions {
 macro_rules! kinds {
     ($($module:path: $($kind:ident)+;)+) => {
         /// Returns the schemas of the kinds, and of all types that they refer to.
-        pub(super) fn definitions() -> Definitions {
+        fn definitions() -> Definitions {
             let mut generator = SchemaSettings::openapi3().into_generator();
             $({
                 use $module as version;
