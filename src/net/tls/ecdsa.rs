@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock};
 use p521::ecdsa::signature::{Signer as _, hazmat::PrehashVerifier as _};
 use rustls::{
     Error as TlsError, SignatureAlgorithm, SignatureScheme,
-    crypto::{CryptoProvider, KeyProvider, WebPkiSupportedAlgorithms, ring::default_provider},
+    crypto::{CryptoProvider, KeyProvider, WebPkiSupportedAlgorithms},
     pki_types::{
         AlgorithmIdentifier, InvalidSignature, PrivateKeyDer, SignatureVerificationAlgorithm,
         SubjectPublicKeyInfoDer, alg_id,
@@ -62,6 +62,11 @@ impl SignatureVerificationAlgorithm for Ecdsa {
     fn signature_alg_id(&self) -> AlgorithmIdentifier {
         self.hash.0
     }
+}
+
+#[expect(deprecated, reason = "the provider with post-quantum algorithms needs CMake")]
+pub(super) fn default_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
 }
 
 /// rustls needs static tables.

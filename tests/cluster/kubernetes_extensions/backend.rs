@@ -17,7 +17,6 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use rustls::{
     RootCertStore, ServerConfig,
-    crypto::ring::default_provider,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     server::{WebPkiClientVerifier, danger::ClientCertVerifier},
 };
@@ -86,9 +85,11 @@ impl Backend {
     pub(super) fn requiring_client(self, ca: &str) -> Result<Self> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(ca.as_bytes())?)?;
-        let clients =
-            WebPkiClientVerifier::builder_with_provider(roots.into(), default_provider().into())
-                .build()?;
+        let clients = WebPkiClientVerifier::builder_with_provider(
+            roots.into(),
+            tripod_test_support::tls::provider(),
+        )
+        .build()?;
         Ok(Self { clients, ..self })
     }
 
@@ -138,7 +139,7 @@ impl Backend {
         let issued = self
             .ca
             .issue(&Subject { name: "backend".to_owned(), groups: Vec::new(), hosts }, now()?)?;
-        let config = ServerConfig::builder_with_provider(default_provider().into())
+        let config = ServerConfig::builder_with_provider(tripod_test_support::tls::provider())
             .with_safe_default_protocol_versions()?
             .with_client_cert_verifier(self.clients)
             .with_single_cert(

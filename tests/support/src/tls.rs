@@ -164,3 +164,9 @@ pub fn client_flags(certificates: &Certificates, user: &str) -> Vec<String> {
         .flat_map(|(flag, file)| [format!("--{flag}"), certificates.path_string(file)])
         .collect()
 }
+
+/// Returns the provider for the TLS servers of tests.
+#[expect(deprecated, reason = "the provider with post-quantum algorithms needs CMake")]
+pub fn provider() -> std::sync::Arc<tokio_rustls::rustls::crypto::CryptoProvider> {
+    tokio_rustls::rustls::crypto::ring::default_provider().into()
+}

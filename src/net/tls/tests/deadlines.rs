@@ -11,7 +11,7 @@ const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Returns a manually driven client whose output can be truncated anywhere.
 fn client(pki: &Pki) -> ClientConnection {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(crate::net::tls::ecdsa::default_provider());
     let mut roots = rustls::RootCertStore::empty();
     roots.add(files::Files::DISK.certificates(&pki.path("ca")).unwrap().remove(0)).unwrap();
     let key =

@@ -100,7 +100,7 @@ async fn certificates_are_rotated_without_a_dropped_request() {
 
 /// Returns a plain rustls connector with session resumption enabled.
 fn resuming_connector(pki: &Pki) -> TlsConnector {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(crate::net::tls::ecdsa::default_provider());
     let mut roots = RootCertStore::empty();
     roots.add(files::Files::DISK.certificates(&pki.path("ca")).unwrap().remove(0)).unwrap();
     let key =

@@ -333,3 +333,8 @@ async fn run_node(
         () = images::garbage_collect(&agent) => Ok(()),
     }
 }
+
+#[expect(deprecated, reason = "the provider with post-quantum algorithms needs CMake")]
+fn crypto_provider() -> rustls::crypto::CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}

@@ -12,7 +12,6 @@ use rustls::{
         Resumption,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
-    crypto::ring::default_provider,
     pki_types::{CertificateDer, ServerName, UnixTime},
 };
 use tokio_rustls::TlsConnector;
@@ -27,12 +26,13 @@ pub(crate) async fn connect(
 ) -> io::Result<Box<dyn Stream>> {
     static CONNECTORS: LazyLock<[TlsConnector; 2]> = LazyLock::new(|| {
         ["http/1.1", "h2"].map(|protocol| {
-            let mut config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
-                .with_safe_default_protocol_versions()
-                .expect("ring supports the default versions")
-                .dangerous()
-                .with_custom_certificate_verifier(Arc::new(AnyCertificate))
-                .with_no_client_auth();
+            let mut config =
+                ClientConfig::builder_with_provider(Arc::new(crate::crypto_provider()))
+                    .with_safe_default_protocol_versions()
+                    .expect("ring supports the default versions")
+                    .dangerous()
+                    .with_custom_certificate_verifier(Arc::new(AnyCertificate))
+                    .with_no_client_auth();
             config.alpn_protocols = vec![protocol.into()];
             // An address passes from one tenant's pod to another's.
             config.resumption = Resumption::disabled();
@@ -80,6 +80,6 @@ impl ServerCertVerifier for AnyCertificate {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        default_provider().signature_verification_algorithms.supported_schemes()
+        crate::crypto_provider().signature_verification_algorithms.supported_schemes()
     }
 }

@@ -10,7 +10,6 @@ use hyper::{Request, Response, body::Incoming, server::conn::http1, service::ser
 use hyper_util::rt::TokioIo;
 use rustls::{
     ServerConfig,
-    crypto::ring::default_provider,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
 };
 use serde_json::{Value, json};
@@ -27,7 +26,7 @@ pub(super) async fn start() -> Result<(JoinSet<()>, Value)> {
     let (ca, hosts) = (ClusterCa::generate(now)?, vec!["127.0.0.1".to_owned()]);
     let issued =
         ca.issue(&Subject { name: "webhook".to_owned(), groups: Vec::new(), hosts }, now)?;
-    let config = ServerConfig::builder_with_provider(default_provider().into())
+    let config = ServerConfig::builder_with_provider(tripod_test_support::tls::provider())
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
         .with_single_cert(

@@ -5,7 +5,6 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use k8s_openapi::api::core::v1::Secret;
 use parking_lot::RwLock;
 use rustls::{
-    crypto::ring::default_provider,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     sign::CertifiedKey,
 };
@@ -141,7 +140,7 @@ fn parse(secret: &Secret) -> Result<Arc<CertifiedKey>, String> {
     let chain = chain.ok().filter(|it| !it.is_empty()).ok_or("tls.crt has no PEM certificate")?;
     let key = PrivateKeyDer::from_pem_slice(field("tls.key"));
     let key = key.map_err(|_| "tls.key has no PEM private key")?;
-    let certified = CertifiedKey::from_der(chain, key, &default_provider());
+    let certified = CertifiedKey::from_der(chain, key, &crate::crypto_provider());
     certified.map(Arc::new).map_err(|error| error.to_string())
 }
 

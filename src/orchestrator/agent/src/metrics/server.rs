@@ -19,7 +19,6 @@ use hyper::{
 use hyper_util::rt::TokioIo;
 use rustls::{
     ServerConfig,
-    crypto::ring::default_provider,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
 };
 use serde_json::json;
@@ -96,7 +95,7 @@ impl Server {
     fn acceptor(&self) -> Option<TlsAcceptor> {
         let (certificate, key) = self.agent.client.config().certificate?;
         let chain = vec![CertificateDer::from_pem_file(certificate).ok()?];
-        let config = ServerConfig::builder_with_provider(Arc::new(default_provider()));
+        let config = ServerConfig::builder_with_provider(Arc::new(crate::crypto_provider()));
         let config = config.with_safe_default_protocol_versions().ok()?.with_no_client_auth();
         let config = config.with_single_cert(chain, PrivateKeyDer::from_pem_file(key).ok()?);
         Some(Arc::new(config.ok()?).into())
