@@ -344,6 +344,11 @@ pub struct Config {
     /// not start if the cluster version is already higher.
     #[serde(rename = "cluster-version-max")]
     pub format_version_max: FormatVersion,
+    /// Dials `http` peer URLs with TLS too, and replaces this member's own by those that it advertises.
+    /// Has no flag or file key, because all members must change at once.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub requires_peer_tls: bool,
     /// Size of a segment of the write-ahead log in bytes. Has no flag or file key.
     #[doc(hidden)]
     #[serde(skip)]
@@ -441,6 +446,7 @@ impl Default for Config {
             backup: Backup::default(),
             force_new_cluster: false,
             format_version_max: FORMAT_VERSION_MAX,
+            requires_peer_tls: false,
             wal_segment_bytes: WalOptions::default().segment_bytes,
             store_options: DiskOptions::default(),
         }

@@ -220,7 +220,8 @@ impl Member {
             Some(recovery) => recovery.audit_log.clone(),
             None => audit::open(&config)?,
         };
-        let transport = Arc::new(TcpTransport::new(tls.clone(), peers::timeouts(&config)));
+        let transport = TcpTransport::new(tls.clone(), peers::timeouts(&config));
+        let transport = Arc::new(transport.with_tls_required(config.requires_peer_tls));
         #[cfg(feature = "dns-discovery")]
         let config = if config.discovery_srv.is_empty() {
             config
@@ -307,6 +308,7 @@ impl Member {
         }
         let ready = tokio::select! {
             ready = member.wait_ready(&config) => ready,
+            never = Box::pin(peers::diagnose(&member.node, &transport, &state)) => match never {},
             reason = member.failed() => Err(StartError::Failed(reason)),
             error = fenced() => Err(error),
         };

@@ -192,12 +192,19 @@ impl PeerCertificate for Certificate {
 pub struct TcpTransport {
     tls: Option<Arc<dyn PeerSecurity>>,
     timeouts: PeerTimeouts,
+    requires_tls: bool,
 }
 
 impl TcpTransport {
     /// Creates a transport. Without `tls`, `https` URLs are rejected.
     pub fn new(tls: Option<Arc<dyn PeerSecurity>>, timeouts: PeerTimeouts) -> Self {
-        Self { tls, timeouts }
+        Self { tls, timeouts, requires_tls: false }
+    }
+
+    /// Sets whether `http` URLs are dialed as if they were `https` URLs.
+    #[must_use]
+    pub(crate) fn with_tls_required(self, requires_tls: bool) -> Self {
+        Self { requires_tls, ..self }
     }
 
     async fn connect_one(&self, url: &str) -> io::Result<Box<dyn PeerStream>> {
@@ -206,6 +213,7 @@ impl TcpTransport {
         }
         let (security, scheme): (&dyn PeerSecurity, _) = match &self.tls {
             Some(tls) if url.starts_with("https://") => (tls.as_ref(), "https"),
+            Some(tls) if self.requires_tls => (tls.as_ref(), "http"),
             _ => (&Plaintext, "http"),
         };
         let (host, port) = host_and_port(url, scheme)?;

@@ -44,6 +44,12 @@ pub enum State {
     },
     /// It is waiting for a leader, which needs a majority of the voters, and for its entries.
     WaitingForQuorum,
+    /// It has been [waiting for a quorum](Self::WaitingForQuorum) for some seconds, and cannot
+    /// connect to some members.
+    WaitingForPeers {
+        /// The URL of each of them, with the last error.
+        reason: String,
+    },
     /// It is waiting for the other site to confirm that there has been no promotion.
     WaitingForRemoteSite,
     /// Its store or log is corrupt, and it is waiting for a snapshot from another member.
@@ -76,6 +82,9 @@ impl fmt::Display for State {
                 "waiting for a quorum; start a majority of the voters, and check that their peer \
                  URLs and certificates match",
             ),
+            Self::WaitingForPeers { reason } => {
+                write!(f, "{} (cannot connect to {reason})", Self::WaitingForQuorum)
+            }
             Self::WaitingForRemoteSite => f.write_str(
                 "waiting for the other site to confirm that there was no promotion; start its \
                  members or, if it is lost, run 'tripod center start --without-remote'",

@@ -1,19 +1,61 @@
-//! Peer listeners and connection timeouts.
+//! Peer listeners, connection timeouts, and why a starting member cannot reach its peers.
 
 use std::{
+    convert::Infallible,
     io,
     net::{TcpListener, ToSocketAddrs},
     sync::Arc,
+    time::Duration,
 };
 
-use super::StartError;
+use futures::future::join_all;
+use tokio::sync::watch;
+use tripod_raft::{ClusterInfo, MemberStatus, RaftNode};
+
+use super::{StartError, State};
 use crate::{
     config::{Config, Url},
     net::{
         frontend,
-        peer::{PeerListener, PeerSecurity, PeerTimeouts, Plaintext},
+        peer::{PeerListener, PeerSecurity, PeerTimeouts, Plaintext, TcpTransport},
     },
 };
+
+/// How long a member waits for a quorum before each look for the cause.
+const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(4);
+
+/// Keeps `state` up to date with the peers that a member that waits for a quorum cannot use, and why.
+pub(super) async fn diagnose(
+    node: &RaftNode,
+    transport: &TcpTransport,
+    state: &watch::Sender<State>,
+) -> Infallible {
+    let config = node.config();
+    let problem = async |member: &MemberStatus| {
+        let urls = &member.peer.peer_urls;
+        let cause = match ClusterInfo::fetch_as(transport, urls, config.format_version_max).await {
+            Ok(info) if [0, config.cluster_id].contains(&info.cluster_id) => return None,
+            Ok(_) => "it belongs to another cluster".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        Some(format!("{}: {cause}", urls.join(",")))
+    };
+    loop {
+        tokio::time::sleep(DIAGNOSIS_INTERVAL).await;
+        let mut others = node.status().members;
+        others.remove(&config.node_id);
+        let problems = join_all(others.values().map(&problem)).await;
+        let reason = problems.into_iter().flatten().collect::<Vec<_>>().join("; ");
+        let next = match reason.is_empty() {
+            true => State::WaitingForQuorum,
+            false => State::WaitingForPeers { reason },
+        };
+        if !others.is_empty() && *state.borrow() != next {
+            tracing::warn!(state = %next, "the member has not started yet");
+            state.send_replace(next);
+        }
+    }
+}
 
 /// Returns the read and write timeouts of peer connections.
 pub(super) fn timeouts(config: &Config) -> PeerTimeouts {
