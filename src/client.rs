@@ -424,18 +424,24 @@ impl Client {
     }
 
     fn read_unpaged(&self, range: &Range) -> Result<RangeResponse, Error> {
-        let read = {
-            let state = self.node.state().read();
-            self.authorize(&state, &AccessRequest::Range(range))?;
-            state.range(range)
+        let (state, access) = (self.node.state().read(), AccessRequest::Range(range));
+        // A rejection is `Ok`, and a failure of the engine `Err`.
+        let read = |range: &Range| state.range(range).map_err(Err).and_then(|it| it.map_err(Ok));
+        let response = if self.policy.omits_secrets(&self.caller, range) {
+            state.authorize(&self.caller, &access)?;
+            reserved::read_without_secrets(range, read)
+        } else {
+            self.authorize(&state, &access)?;
+            read(range)
         };
-        match read {
-            Ok(response) => Ok(response?),
-            Err(error) => {
-                self.node.fail(&error);
-                Err(Error::Stopped)
+        drop(state);
+        response.map_err(|error| match error {
+            Ok(rejected) => rejected.into(),
+            Err(fatal) => {
+                self.node.fail(&fatal);
+                Error::Stopped
             }
-        }
+        })
     }
 
     /// Writes one key.

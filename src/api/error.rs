@@ -287,7 +287,7 @@ impl Operation {
             E::Member(rejected) => classify_membership(*rejected),
             E::Invalid(_) | E::UnknownDurability => (ErrorKind::InvalidArgument, Retry::Never),
             E::TooLarge | E::LeaseTtlTooLarge => (ErrorKind::TooLarge, Retry::Never),
-            E::Reserved | E::ReservedAdmin | E::Role(_) => {
+            E::Reserved | E::ReservedAdmin | E::OwnerOnly | E::Role(_) => {
                 (ErrorKind::PermissionDenied, Retry::Never)
             }
             E::NoElectionLeader => (ErrorKind::NotFound, Retry::Never),

@@ -127,7 +127,7 @@ impl Client {
         if matches!(self.policy, AccessPolicy::ReservedKeys { .. })
             && !reserved::is_authenticated(&self.caller)
         {
-            Err(Error::Reserved)
+            Err(self.policy.refusal(Error::Reserved))
         } else {
             Ok(())
         }

@@ -34,6 +34,9 @@ pub enum Error {
          start 'tripod serve' with --allow-anonymous-admin"
     )]
     ReservedAdmin,
+    /// Takes the place of [`Error::Reserved`] and [`Error::ReservedAdmin`] in the development cluster.
+    #[error("{}", super::reserved::OWNER_ONLY)]
+    OwnerOnly,
     /// The role of the client certificate does not allow the request.
     #[error(transparent)]
     Role(#[from] RoleDenied),

@@ -7,11 +7,14 @@
 use tripod_storage::{
     LeaseId,
     auth::{AccessRequest, Caller},
-    command::{Command, Txn, TxnOp},
+    command::{Command, Range, Txn, TxnOp},
 };
 
 use super::{Error, reserved};
-use crate::{config::Config, role::ClientRole};
+use crate::{
+    config::{Config, Orchestrator},
+    role::ClientRole,
+};
 
 /// Reports whether a lease has a key with the given prefix.
 pub(super) type LeaseHasPrefix<'a> = &'a dyn Fn(LeaseId, &str) -> bool;
@@ -26,6 +29,9 @@ pub(crate) enum AccessPolicy {
     ReservedKeys {
         /// Whether they may still manage members and users.
         allows_admin: bool,
+        /// Whether this is the development cluster, where a listing omits secrets instead of failing,
+        /// and errors name the owner's certificate.
+        is_dev: bool,
     },
     /// The client is limited to the role of its certificate. Without a role, it may do nothing.
     Role(Option<ClientRole>),
@@ -39,19 +45,37 @@ impl AccessPolicy {
         } else if config.orchestrator.listen.is_empty() {
             Self::Open
         } else {
-            Self::ReservedKeys { allows_admin: config.orchestrator.allow_anonymous_admin }
+            let Orchestrator { allow_anonymous_admin, is_demo, .. } = config.orchestrator;
+            Self::ReservedKeys { allows_admin: allow_anonymous_admin, is_dev: is_demo }
         }
+    }
+
+    /// Returns `error`, or what takes its place in the development cluster.
+    pub(super) fn refusal(self, error: Error) -> Error {
+        if matches!(self, Self::ReservedKeys { is_dev: true, .. }) {
+            Error::OwnerOnly
+        } else {
+            error
+        }
+    }
+
+    /// Returns whether `caller` gets `range` without its secrets. [`Self::check`] still refuses it, so
+    /// that a path that does not omit them cannot reveal them.
+    pub(super) fn omits_secrets(self, caller: &Caller, range: &Range) -> bool {
+        matches!(self, Self::ReservedKeys { is_dev: true, .. })
+            && !reserved::is_authenticated(caller)
+            && reserved::secrets_within(range).next().is_some()
     }
 
     /// Checks whether `caller` may change members or users, either of which leads to all keys.
     ///
     /// # Errors
-    /// Returns [`Error::ReservedAdmin`].
+    /// Returns [`Error::ReservedAdmin`] or [`Error::OwnerOnly`].
     pub(crate) fn check_admin(self, caller: &Caller) -> Result<(), Error> {
-        if self == (Self::ReservedKeys { allows_admin: false })
+        if matches!(self, Self::ReservedKeys { allows_admin: false, .. })
             && !reserved::is_authenticated(caller)
         {
-            return Err(Error::ReservedAdmin);
+            return Err(self.refusal(Error::ReservedAdmin));
         }
         Ok(())
     }
@@ -59,7 +83,8 @@ impl AccessPolicy {
     /// Checks whether `caller` may perform `access`. The system is never restricted.
     ///
     /// # Errors
-    /// Returns [`Error::Reserved`], [`Error::ReservedAdmin`] or [`Error::Role`].
+    /// Returns [`Error::Reserved`], [`Error::ReservedAdmin`], [`Error::OwnerOnly`] or
+    /// [`Error::Role`].
     pub(super) fn check(
         self,
         caller: &Caller,
@@ -74,7 +99,9 @@ impl AccessPolicy {
                 AccessRequest::Command(Command::Auth(_) | Command::SetQuota(_)) => {
                     self.check_admin(caller)
                 }
-                _ if reserved::is_restricted(access, lease_has_prefix) => Err(Error::Reserved),
+                _ if reserved::is_restricted(access, lease_has_prefix) => {
+                    Err(self.refusal(Error::Reserved))
+                }
                 _ => Ok(()),
             },
             Self::Role(role) => Ok(required_role(access, lease_has_prefix).require(role)?),

@@ -25,6 +25,7 @@ pub(crate) struct RangeStream<'a> {
     range: KeyRange,
     revision: Revision,
     keys_only: bool,
+    omits_secrets: bool,
     /// The first key that has not been read, if any.
     next: Option<Bytes>,
     read: VecDeque<KeyValue>,
@@ -47,7 +48,10 @@ impl Client {
         let (header, mut summary) =
             self.range(Range { count_only: true, ..range.clone() }, serializable).await?;
         // A policy may allow counting keys, but not reading them.
-        self.check_permission(&tripod_storage::auth::AccessRequest::Range(&range))?;
+        let omits_secrets = self.policy.omits_secrets(&self.caller, &range);
+        if !omits_secrets {
+            self.check_permission(&tripod_storage::auth::AccessRequest::Range(&range))?;
+        }
         let limit = if range.limit > 0 { range.limit } else { i64::MAX };
         let remaining = if range.count_only { 0 } else { summary.count.min(limit) };
         summary.more = !range.count_only && summary.count > limit;
@@ -55,6 +59,7 @@ impl Client {
             client: self,
             revision: if range.revision > 0 { range.revision } else { summary.revision },
             keys_only: range.keys_only,
+            omits_secrets,
             next: Some(range.key.clone()),
             range: KeyRange { key: range.key, end: range.range_end },
             read: VecDeque::new(),
@@ -89,6 +94,7 @@ impl RangeStream<'_> {
                 node.state().read().range_page(&self.range, self.revision, &from, READ_PAIRS);
             let page = page.inspect_err(|error| node.fail(error)).map_err(|_| Error::Stopped)??;
             (self.read, self.next) = (page.kvs.into(), page.next);
+            self.read.retain(|pair| !(self.omits_secrets && super::is_secret_key(&pair.key)));
         }
         Ok((chunk, self.remaining == 0))
     }

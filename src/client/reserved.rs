@@ -3,7 +3,8 @@
 //!
 //! A range that overlaps protected keys is rejected entirely, because silently omitting keys would
 //! corrupt backups and mirrors. Counts and hashes are allowed: a 32-bit hash over objects with
-//! random UIDs reveals nothing.
+//! random UIDs reveals nothing. Only the development cluster, where newcomers list all keys, answers
+//! such a read [without the secrets](read_without_secrets). A mirror still fails there, at its watch.
 //!
 //! `policy` also reserves changes of members and users, because a new member or user could read
 //! these keys.
@@ -12,7 +13,8 @@
 use tripod_storage::{
     LeaseId,
     auth::{AccessRequest, Caller},
-    command::{Command, Compare, DeleteRange, Range, Txn, TxnOp},
+    command::{Command, Compare, DeleteRange, Range, RangeResponse, Txn, TxnOp},
+    prefix_end,
 };
 
 /// Key prefix of Kubernetes Secrets.
@@ -23,6 +25,26 @@ pub(super) const ROOT: &str = "/registry/";
 const CA_KEY: &str = "/registry/tripod.io/authority";
 /// Key that holds the front-proxy CA, whose certificates may speak for any user.
 const FRONT_PROXY_CA_KEY: &str = "/registry/tripod.io/front-proxy-authority";
+/// The prefixes of all secrets.
+const SECRET_PREFIXES: [&str; 3] = [SECRETS, CA_KEY, FRONT_PROXY_CA_KEY];
+
+/// Why the development cluster refuses a caller without a certificate, after `prefix`.
+macro_rules! owner_only {
+    ($prefix:literal) => {
+        concat!(
+            $prefix,
+            "etcdserver: permission denied: in the development cluster, only its owner may read \
+             Kubernetes secrets, write under /registry/, take snapshots, or change members, users \
+             and quotas; connect with https and the certificate in its data directory: \
+             --cacert=tripod-data/dev-certs/ca.crt --cert=tripod-data/dev-certs/root.crt \
+             --key=tripod-data/dev-certs/root.key"
+        )
+    };
+}
+/// The text of [`Error::OwnerOnly`](super::Error::OwnerOnly).
+pub(super) const OWNER_ONLY: &str = owner_only!("");
+/// The same as the reason of a canceled watch.
+pub(super) const OWNER_ONLY_WATCH: &str = owner_only!("rpc error: code = PermissionDenied desc = ");
 
 /// Returns whether the caller is authenticated. Authorization is checked separately.
 pub(super) fn is_authenticated(caller: &Caller) -> bool {
@@ -93,9 +115,43 @@ pub(crate) fn is_secret_key(key: &[u8]) -> bool {
 }
 
 fn is_secret(key: &[u8], range_end: &[u8]) -> bool {
-    [SECRETS, CA_KEY, FRONT_PROXY_CA_KEY]
-        .iter()
-        .any(|prefix| overlaps(key, range_end, prefix.as_bytes()))
+    SECRET_PREFIXES.iter().any(|prefix| overlaps(key, range_end, prefix.as_bytes()))
+}
+
+/// Returns the requests that count the secrets in `range`. There are none if it starts at a secret:
+/// that caller asks for secrets, and needs an error rather than an empty answer.
+pub(super) fn secrets_within(range: &Range) -> impl Iterator<Item = Range> {
+    let Range { key, range_end, revision, .. } = range;
+    let prefixes = SECRET_PREFIXES.into_iter().map(str::as_bytes);
+    prefixes.filter(|prefix| !is_secret_key(key) && overlaps(key, range_end, prefix)).map(
+        |prefix| {
+            let end = prefix_end(prefix);
+            let range_end = if range_end[..] == [0] { end } else { end.min(range_end.clone()) };
+            let (key, revision) = (prefix.into(), *revision);
+            Range { key, range_end, revision, count_only: true, ..Range::default() }
+        },
+    )
+}
+
+/// Answers `range` as if the store had no secrets. All calls of `read` must see the same state.
+///
+/// # Errors
+/// Those of `read`.
+pub(super) fn read_without_secrets<E>(
+    range: &Range,
+    read: impl Fn(&Range) -> Result<RangeResponse, E>,
+) -> Result<RangeResponse, E> {
+    let counts = secrets_within(range).map(|secrets| Ok(read(&secrets)?.count));
+    let secrets = counts.sum::<Result<i64, E>>()?;
+    let limit = if range.limit > 0 { range.limit.saturating_add(secrets) } else { 0 };
+    let mut response = read(&Range { limit, ..range.clone() })?;
+    response.count -= secrets;
+    response.kvs.retain(|kv| !is_secret_key(&kv.key));
+    if let Ok(limit @ 1..) = usize::try_from(range.limit) {
+        response.more |= response.kvs.len() > limit;
+        response.kvs.truncate(limit);
+    }
+    Ok(response)
 }
 
 /// Returns whether the etcd-style range contains any key that starts with `prefix`.

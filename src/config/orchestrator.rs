@@ -48,7 +48,8 @@ pub struct Orchestrator {
     /// The file with the keys that encrypt Secrets and the cluster's private keys at rest, or empty.
     /// It must be outside the data directory, and is reloaded when it changes.
     pub encryption_key_file: PathBuf,
-    /// Adds three simulated nodes, one per center, until a real node joins.
+    /// Marks the development cluster. It has three simulated nodes, one per center, until a real node
+    /// joins, and it lists keys without the secrets for clients that may not read those.
     #[serde(skip)]
     pub is_demo: bool,
 }

@@ -131,7 +131,9 @@ impl From<client::Error> for Status {
             Error::Rejected(rejected) => {
                 return Self::new(grpc_code(&rejected), rejected.to_string());
             }
-            Error::Reserved | Error::ReservedAdmin | Error::Role(_) => Code::PermissionDenied,
+            Error::Reserved | Error::ReservedAdmin | Error::OwnerOnly | Error::Role(_) => {
+                Code::PermissionDenied
+            }
             Error::Invalid(_) | Error::TooLarge | Error::UnknownDurability => Code::InvalidArgument,
             // Client libraries retry neither of the following two codes.
             Error::NoRemoteSite

@@ -15,6 +15,8 @@ pub enum WatchRejection {
     PermissionDenied,
     /// The range contains Kubernetes secrets, and the caller is anonymous.
     Reserved,
+    /// The same in the development cluster.
+    OwnerOnly,
     /// The role of the client certificate does not allow the watch.
     Role,
     /// The start revision is negative.
@@ -28,12 +30,13 @@ pub enum WatchRejection {
 }
 
 impl WatchRejection {
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 11] = [
         Self::NoCredentials,
         Self::InvalidToken,
         Self::StaleToken,
         Self::PermissionDenied,
         Self::Reserved,
+        Self::OwnerOnly,
         Self::Role,
         Self::NegativeRevision,
         Self::EmptyRange,
@@ -71,6 +74,7 @@ impl WatchRejection {
                  range contains Kubernetes secrets; use kubectl, or authenticate with a client \
                  certificate or as a user"
             }
+            Self::OwnerOnly => crate::client::reserved::OWNER_ONLY_WATCH,
             Self::Role => {
                 "rpc error: code = PermissionDenied desc = etcdserver: permission denied: a watch \
                  requires a client certificate with the viewer role, or with the operator role if \

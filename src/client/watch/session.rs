@@ -244,10 +244,10 @@ impl Session {
             return self.enqueue(Message::Rejected { revision, reason });
         }
         if let Err(error) = self.policy.check(&self.caller, &access, &|_, _| false) {
-            let reason = if error == Error::Reserved {
-                WatchRejection::Reserved
-            } else {
-                WatchRejection::Role
+            let reason = match error {
+                Error::Reserved => WatchRejection::Reserved,
+                Error::OwnerOnly => WatchRejection::OwnerOnly,
+                _ => WatchRejection::Role,
             };
             return self.enqueue(Message::Rejected { revision, reason });
         }

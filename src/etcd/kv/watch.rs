@@ -130,7 +130,7 @@ async fn run(
 fn cancel_error(reason: &str) -> KvError {
     use WatchRejection as R;
     let status = match WatchRejection::decode(reason) {
-        Some(R::PermissionDenied | R::Reserved | R::Role) => StatusCode::FORBIDDEN,
+        Some(R::PermissionDenied | R::Reserved | R::OwnerOnly | R::Role) => StatusCode::FORBIDDEN,
         Some(R::InvalidToken | R::StaleToken) => StatusCode::UNAUTHORIZED,
         _ => StatusCode::BAD_REQUEST,
     };
