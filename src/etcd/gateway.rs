@@ -250,6 +250,7 @@ impl Gateway {
             }
         }
         match path {
+            "/" if self.config.ui && request.method() == Method::GET => ui::redirect(),
             "/ui" if self.config.ui => ui::serve(request.method()),
             "/version" => version::serve(request.method(), &*self.health),
             "/health" => health::health(request.method(), request.uri(), &*self.health).await,

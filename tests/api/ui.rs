@@ -58,7 +58,9 @@ async fn every_member_serves_cluster_overview() -> Result<()> {
     let page = Http::new(cluster.members[0].client_port()).get("/ui")?;
     ensure!(page.status == 200 && page.text().contains("/ui/data"), "{page:?}");
     ensure!(page.header("content-security-policy").is_some(), "{page:?}");
-    for path in ["/ui", "/ui/data"] {
+    let root = Http::new(cluster.members[0].client_port()).get("/")?;
+    ensure!(root.status == 302 && root.header("location") == Some("/ui"), "{root:?}");
+    for path in ["/", "/ui", "/ui/data"] {
         let disabled = Http::new(cluster.members[2].client_port()).get(path)?;
         ensure!(disabled.status == 404, "{disabled:?}");
     }

@@ -323,7 +323,7 @@ fn unknown_paths_and_methods_match_etcd() {
             ("POST", "/v3/", 404, "Not Found\n"),
             ("POST", "/nope", 404, "404 page not found\n"),
             ("POST", "/v3alpha/kv/put", 404, "404 page not found\n"),
-            ("GET", "/", 404, "404 page not found\n"),
+            ("POST", "/", 404, "404 page not found\n"),
             ("GET", "/health/", 404, "404 page not found\n"),
             ("GET", "/readyz/nope", 404, "404 page not found\n"),
             ("GET", "/v3/kv/put", 405, "Method Not Allowed\n"),

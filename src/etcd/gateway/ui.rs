@@ -31,6 +31,14 @@ pub(crate) fn serve(method: &Method) -> Response<HttpBody> {
     page
 }
 
+/// Leads to the page. The redirect is temporary, because browsers keep a permanent one for whatever
+/// uses the port next.
+pub(super) fn redirect() -> Response<HttpBody> {
+    let mut found = response::text(StatusCode::FOUND, "see /ui");
+    found.headers_mut().insert(header::LOCATION, HeaderValue::from_static("/ui"));
+    found
+}
+
 impl Gateway {
     /// Serves the page's data.
     pub(super) async fn ui_data(
