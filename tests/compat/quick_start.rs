@@ -108,7 +108,6 @@ fn banner_commands_work() -> Result<()> {
     let [put, range, get] = &outputs[..] else {
         anyhow::bail!("expected three outputs: {outputs:?}")
     };
-    assert!(put.contains("\"revision\"") && range.contains("\"value\":\"YmFy\""), "{outputs:?}");
-    assert_eq!(get, "foo\nbar\n");
+    assert_eq!([put, range, get], ["", "world", "hello\nworld\n"]);
     dev.stop()
 }

@@ -410,6 +410,9 @@ fn duration_from_flag(name: &str, value: f64) -> anyhow::Result<Duration> {
 /// # Errors
 /// Fails on invalid flags, unreachable endpoints, failed requests or verification mismatches.
 pub(crate) fn run(args: &BenchArgs) -> anyhow::Result<()> {
+    if let Some(notice) = crate::version::UNOPTIMIZED_NOTICE {
+        output::print_progress(notice);
+    }
     match &args.command {
         Some(BenchCommand::Compare(args)) => run_compare(args),
         Some(BenchCommand::Large(args)) => large::run(args),

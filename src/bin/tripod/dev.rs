@@ -6,22 +6,36 @@
 mod certificates;
 
 use std::{
+    convert::Infallible,
+    fs,
     io::Write as _,
     net::TcpListener,
+    os::unix::{
+        ffi::OsStrExt as _,
+        fs::{DirBuilderExt as _, PermissionsExt as _},
+    },
     path::{Path, PathBuf},
     process::ExitCode,
     time::Duration,
 };
 
 use anyhow::{Context as _, bail};
-use certificates::Certificates;
+pub(crate) use certificates::Certificates;
 use tripod::{
     config::{Config, LogFormat, LogLevel, LogOutputs, Orchestrator},
-    server::Member,
+    server::{Dependencies, Member, StartError, State},
 };
 
-use super::{EXIT_FAILURE, EXIT_USAGE, kubernetes, logging, runtime, signals::StopSignals};
+use super::{
+    EXIT_FAILURE, EXIT_USAGE, kubernetes, logging,
+    output::{print_progress, shell_quote},
+    runtime,
+    signals::StopSignals,
+    version,
+};
 
+/// The default of `--data-dir`.
+pub(crate) const DEFAULT_DATA_DIR: &str = "tripod-data";
 /// Cluster size.
 const MEMBERS: u16 = 3;
 /// Offset of each member's ports from the base port. 2379, 22379 and 32379 are the conventional
@@ -42,8 +56,8 @@ const HAS_KUBERNETES: bool = cfg!(feature = "agent");
 const KUBECONFIG: &str = "kubeconfig";
 /// Records the base port the cluster was created with, since its peer URLs depend on it.
 const PORT_FILE: &str = "base-port";
-/// If startup takes longer than this, print the path of the log.
-const SLOW_START_THRESHOLD: Duration = Duration::from_secs(10);
+/// Interval between reports of what a slow start is waiting for.
+const SLOW_START_INTERVAL: Duration = Duration::from_secs(10);
 /// Name of the log file in the data directory.
 const LOG_FILE: &str = "tripod.log";
 
@@ -51,7 +65,7 @@ const LOG_FILE: &str = "tripod.log";
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct DevArgs {
     /// Data directory for all members
-    #[arg(long, value_name = "DIR", default_value = "tripod-data")]
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_DATA_DIR)]
     data_dir: PathBuf,
     /// Client port of the first member; the others use PORT+20000 and PORT+30000, and each peer
     /// port is the client port + 1
@@ -95,8 +109,8 @@ async fn serve(args: &DevArgs) -> anyhow::Result<()> {
     let mut signals = StopSignals::new()?;
     check_saved_port(args)?;
     check_ports(args.base_port)?;
-    std::fs::create_dir_all(&args.data_dir)
-        .and_then(|()| std::fs::write(args.data_dir.join(PORT_FILE), args.base_port.to_string()))
+    fs::create_dir_all(&args.data_dir)
+        .and_then(|()| fs::write(args.data_dir.join(PORT_FILE), args.base_port.to_string()))
         .with_context(|| format!("cannot write to {}", args.data_dir.display()))?;
     Certificates::new(&args.data_dir)
         .issue()
@@ -107,20 +121,20 @@ async fn serve(args: &DevArgs) -> anyhow::Result<()> {
         LogOutputs::parse(&args.data_dir.join(LOG_FILE).display().to_string())
     };
     logging::init(LogLevel::Info, LogFormat::Json, &outputs).context("cannot open the log")?;
+    let mut members = Vec::new();
+    for config in configs(args)? {
+        make_private(&config.data_dir)?;
+        members.push((config, Dependencies::default()));
+    }
     // Start concurrently, because a member is not ready until a quorum is running.
-    let starting = configs(args)?.into_iter().map(Member::start);
-    let starting = futures::future::try_join_all(starting);
-    let hint = async {
-        tokio::time::sleep(SLOW_START_THRESHOLD).await;
-        if !args.verbose {
-            let log = args.data_dir.join(LOG_FILE);
-            eprintln!("still starting; see {} for details", log.display());
-        }
-        std::future::pending::<()>().await;
-    };
+    let starting = members.iter().map(async |(config, dependencies)| {
+        let member = Member::start_with(config.clone(), dependencies.clone()).await?;
+        dependencies.state.send_replace(State::Serving);
+        Ok::<_, StartError>(member)
+    });
     let running = tokio::select! {
-        running = starting => running?,
-        () = hint => return Ok(()),
+        running = futures::future::try_join_all(starting) => running?,
+        never = report_slow_start(args, &members) => match never {},
         _ = signals.wait() => return Ok(()),
     };
     let served = running.iter().zip(1..).find_map(|(member, n)| {
@@ -132,7 +146,7 @@ async fn serve(args: &DevArgs) -> anyhow::Result<()> {
         ensure_symlink(&kubeconfig, target)
             .with_context(|| format!("cannot write {}", kubeconfig.display()))?;
     }
-    print(&banner(args, served.map(|_| kubeconfig.as_path())));
+    print(&banner(args, &executable(), served.map(|_| kubeconfig.as_path())));
     let failures = running.iter().map(|member| Box::pin(member.failed()));
     let failure = tokio::select! {
         _ = signals.wait() => None,
@@ -147,21 +161,52 @@ async fn serve(args: &DevArgs) -> anyhow::Result<()> {
     }
 }
 
+/// Prints what each member is waiting for, whenever that has changed.
+async fn report_slow_start(args: &DevArgs, members: &[(Config, Dependencies)]) -> Infallible {
+    let mut reported = String::new();
+    loop {
+        tokio::time::sleep(SLOW_START_INTERVAL).await;
+        let mut report = "still starting:".to_owned();
+        for (config, dependencies) in members {
+            report += &format!("\n  {} is {}", config.name, *dependencies.state.borrow());
+        }
+        if !args.verbose {
+            report += &format!("\nThe log is {}.", args.data_dir.join(LOG_FILE).display());
+        }
+        if report != reported {
+            print_progress(&report);
+            reported = report;
+        }
+    }
+}
+
+/// Creates `dir` if necessary, and closes it to other users. Fails if it is another user's, who could
+/// read or replace its files.
+fn make_private(dir: &Path) -> anyhow::Result<()> {
+    let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    created
+        .and_then(|()| fs::set_permissions(dir, fs::Permissions::from_mode(0o700)))
+        .and_then(|()| tripod_storage::disk::sync_ancestors(dir))
+        .with_context(|| {
+            format!("cannot make {} private; use a --data-dir that you own", dir.display())
+        })
+}
+
 /// Makes `path` a symlink to `target`. Unlike a copy, a link preserves the user's edits across
 /// restarts.
 fn ensure_symlink(path: &Path, target: &Path) -> std::io::Result<()> {
-    if std::fs::read_link(path).is_ok_and(|existing| existing == target) {
+    if fs::read_link(path).is_ok_and(|existing| existing == target) {
         return Ok(());
     }
     if path.symlink_metadata().is_ok() {
-        std::fs::remove_file(path)?;
+        fs::remove_file(path)?;
     }
     std::os::unix::fs::symlink(target, path)
 }
 
 /// Checks that existing data was created with the same base port.
 fn check_saved_port(args: &DevArgs) -> anyhow::Result<()> {
-    let Ok(saved_port) = std::fs::read_to_string(args.data_dir.join(PORT_FILE)) else {
+    let Ok(saved_port) = fs::read_to_string(args.data_dir.join(PORT_FILE)) else {
         return Ok(());
     };
     let (saved_port, dir) = (saved_port.trim(), args.data_dir.display());
@@ -227,6 +272,8 @@ fn configs(args: &DevArgs) -> anyhow::Result<Vec<Config>> {
                 advertise_client_urls: url.parse()?,
                 client_transport_security: tls.clone(),
                 peer_transport_security: tls.clone(),
+                // Builds with format 3 or older stored `http` peer URLs.
+                requires_peer_tls: true,
                 // A page whose name resolves to loopback must not reach the cluster (DNS rebinding).
                 host_whitelist: ["127.0.0.1", "localhost"].map(str::to_owned).into(),
                 listen_peer_urls: peer_url(offset).parse()?,
@@ -251,13 +298,23 @@ fn configs(args: &DevArgs) -> anyhow::Result<Vec<Config>> {
         .collect()
 }
 
-/// Returns the startup message with endpoints and example commands.
-fn banner(args: &DevArgs, kubeconfig: Option<&Path>) -> String {
+/// Returns the shell word that runs this executable: its name if it was found on `PATH`, or else its
+/// absolute path.
+fn executable() -> String {
+    let path = PathBuf::from(std::env::args_os().next().unwrap_or_else(|| "tripod".into()));
+    let absolute = std::path::absolute(&path).ok().filter(|_| path.components().count() > 1);
+    shell_quote(absolute.unwrap_or(path).as_os_str().as_bytes())
+}
+
+/// Returns the startup message with endpoints and example commands. `tripod` runs this executable.
+fn banner(args: &DevArgs, tripod: &str, kubeconfig: Option<&Path>) -> String {
     let urls: Vec<String> = PORT_OFFSETS.iter().map(|offset| client_url(args, *offset)).collect();
-    let (first, endpoints) = (&urls[0], urls.join(","));
-    let data = args.data_dir.display();
-    let list = urls.join("\n  ");
-    // Zm9v is foo, YmFy is bar: keys and values are base64 in etcd's JSON.
+    let (first, list, data) = (&urls[0], urls.join("\n  "), args.data_dir.display());
+    let endpoints = match args.base_port {
+        DEFAULT_BASE_PORT => String::new(),
+        _ => format!(" --endpoints={first}"),
+    };
+    let notice = version::UNOPTIMIZED_NOTICE.map(|text| format!("{text}\n\n")).unwrap_or_default();
     let kubernetes_help = match kubeconfig {
         Some(path) => format!(
             "Kubernetes API with simulated nodes (run 'tripod node' to add this machine):\n  \
@@ -271,9 +328,11 @@ fn banner(args: &DevArgs, kubeconfig: Option<&Path>) -> String {
     };
     format!(
         "Three members are ready, data in {data}:\n  {list}\n\nTry:\n  \
-         curl {first}/v3/kv/put -d '{{\"key\":\"Zm9v\",\"value\":\"YmFy\"}}'\n  \
-         curl {first}/v3/kv/range -d '{{\"key\":\"Zm9v\"}}'\n  \
-         etcdctl --endpoints={endpoints} get foo\n\n{kubernetes_help}Press Ctrl-C to stop. Data is kept.\n"
+         curl -X PUT -d world {first}/kv/hello\n  \
+         curl {first}/kv/hello\n  \
+         {tripod} ctl{endpoints} get hello\n\n\
+         The cluster's health is at {first}/ui\n\n\
+         {kubernetes_help}{notice}Press Ctrl-C to stop. Data is kept.\n"
     )
 }
 
@@ -324,11 +383,12 @@ mod tests {
 
     #[test]
     fn banner_lists_endpoints_and_examples() {
-        let text = banner(&args(2379), Some(Path::new("data/kubeconfig")));
+        let text = banner(&args(2379), "bin/tripod", Some(Path::new("data/kubeconfig")));
         for part in [
             "http://127.0.0.1:32379",
-            "curl http://127.0.0.1:2379/v3/kv/put -d '{\"key\":\"Zm9v\",\"value\":\"YmFy\"}'",
-            "etcdctl --endpoints=http://127.0.0.1:2379,http://127.0.0.1:22379,http://127.0.0.1:32379 get foo",
+            "curl -X PUT -d world http://127.0.0.1:2379/kv/hello",
+            "\n  bin/tripod ctl get hello\n",
+            "http://127.0.0.1:2379/ui",
         ] {
             assert!(text.contains(part), "{text}");
         }

@@ -18,6 +18,7 @@ mod dev;
 mod dns;
 mod encryption;
 mod flags;
+mod help;
 #[cfg(feature = "agent")]
 mod kubernetes;
 mod logging;
@@ -35,7 +36,7 @@ mod without_kubernetes;
 
 use std::{ffi::OsString, path::Path, process::ExitCode};
 
-use clap::{CommandFactory as _, Parser, Subcommand};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 #[cfg(not(feature = "agent"))]
 use without_kubernetes as kubernetes;
 
@@ -161,10 +162,14 @@ fn run(args: &[OsString]) -> ExitCode {
         (_, Some("serve")) => return serve::run("tripod serve", &utf8_args[2..]),
         _ => {}
     }
-    let cli = match Cli::try_parse_from(&utf8_args) {
+    let matches = help::command().try_get_matches_from(&utf8_args);
+    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => {
-            let _ = error.print();
+            match utf8_args.get(1).and_then(|name| help::suggest_ctl(name)) {
+                Some(hint) => output::print_progress(&hint),
+                None => drop(error.print()),
+            }
             return ExitCode::from(if error.use_stderr() { EXIT_USAGE } else { 0 });
         }
     };

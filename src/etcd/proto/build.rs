@@ -5,6 +5,8 @@
 //! - tonic clients with the `grpc-client` feature (the server has its own HTTP/2 front end);
 //! - `unary.rs`, which maps each request type to its method;
 //! - `descriptors.bin`, from which the JSON gateway builds its field tables.
+//!
+//! It also passes on the optimization level, which only a build script is told.
 
 use std::{env, error::Error, fs, path::PathBuf};
 
@@ -35,6 +37,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     for file in PROTO_FILES {
         println!("cargo::rerun-if-changed={PROTO_DIR}/{file}");
     }
+    println!("cargo::rustc-env=TRIPOD_OPT_LEVEL={}", env::var("OPT_LEVEL")?);
     let out_dir = PathBuf::from(env::var("OUT_DIR")?);
     let descriptors = protox::compile(PROTO_FILES, [PROTO_DIR])?;
     fs::write(out_dir.join("descriptors.bin"), descriptors.encode_to_vec())?;

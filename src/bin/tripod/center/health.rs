@@ -116,7 +116,8 @@ async fn observe(dir: &Path) -> anyhow::Result<Observations> {
     Ok(Observations {
         local_certificates: expiry::local_certificates(dir, &observed),
         site_losses: status.map(site_losses).unwrap_or_default(),
-        dir: (dir != Path::new(DEFAULT_DIR)).then(|| quote(&dir.to_string_lossy())),
+        dir: (dir != Path::new(DEFAULT_DIR))
+            .then(|| output::shell_quote(dir.as_os_str().as_encoded_bytes())),
         ..Coordinator::new(&manifest, http).observations(observed, time).await
     })
 }
@@ -241,14 +242,6 @@ fn site_losses(status: StatusResponse) -> Vec<SiteLoss> {
     losses.collect()
 }
 
-/// Quotes `word` for a POSIX shell, if necessary.
-fn quote(word: &str) -> String {
-    if word.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c)) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
-}
-
 fn or_unknown(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "?".to_owned(), |value| value.to_string())
 }
@@ -311,15 +304,4 @@ fn explain(member: &MemberAssessment) -> Option<String> {
     let contact = member.last_contact_ms.filter(|_| member.state == MemberState::Unreachable);
     let contact = contact.map(|ms| format!("; last contact {} s ago", ms / 1_000));
     Some(format!("- {}: {}{}", member.name, member.error.as_ref()?, contact.unwrap_or_default()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn quotes_directories_for_the_shell() {
-        assert_eq!(quote("/srv/deploy-1"), "/srv/deploy-1");
-        assert_eq!(quote("it's here"), r"'it'\''s here'");
-    }
 }

@@ -24,10 +24,13 @@ use super::{
     go::byte_size,
     print::{Output, Style},
 };
-use crate::remote::{
-    client::Client,
-    error::Error,
-    flags::{COMMAND_TIMEOUT, GlobalFlags},
+use crate::{
+    dev::{Certificates, DEFAULT_DATA_DIR},
+    remote::{
+        client::Client,
+        error::Error,
+        flags::{COMMAND_TIMEOUT, GlobalFlags},
+    },
 };
 
 /// Size of the checksum at the end of the stream.
@@ -54,7 +57,17 @@ pub(super) async fn save(
     // Large snapshots take a long time, so apply only a non-default timeout.
     let limit = global.command_timeout;
     let limit = if duration::parse(COMMAND_TIMEOUT) == Ok(limit) { Duration::MAX } else { limit };
-    let fetched = timeout(limit, fetch(client, &temp_path)).await;
+    let fetch = async {
+        let fetched = fetch(client, &temp_path).await;
+        match fetched.as_ref().err().and_then(|refusal| as_owner(global, endpoint, refusal)) {
+            Some(global) => {
+                eprintln!("using the development cluster's certificate {}", global.cert);
+                fetch(&Client::new(&global)?, &temp_path).await
+            }
+            None => fetched,
+        }
+    };
+    let fetched = timeout(limit, Box::pin(fetch)).await;
     let fetched = fetched.unwrap_or_else(|_| Err(Error::timeout().into()));
     let (bytes, version) = match fetched {
         Ok(fetched) => fetched,
@@ -74,6 +87,20 @@ pub(super) async fn save(
         return Ok(());
     }
     super::write(format!("Server version {version}\n").as_bytes())
+}
+
+/// Returns the flags of the owner of the development cluster in the current directory, if `refusal`
+/// asks for them and the user has chosen no certificates.
+fn as_owner(global: &GlobalFlags, endpoint: &str, refusal: &Exit) -> Option<GlobalFlags> {
+    let has_files = [&global.cacert, &global.cert, &global.key].iter().any(|it| !it.is_empty());
+    if has_files || refusal.message != tripod::client::Error::OwnerOnly.to_string() {
+        return None;
+    }
+    let files = Certificates::new(Path::new(DEFAULT_DATA_DIR)).owner_files()?;
+    let [cacert, cert, key] = files.map(|file| file.display().to_string());
+    // With these files, an endpoint without a scheme uses TLS.
+    let endpoints = vec![endpoint.trim_start_matches("http://").to_owned()];
+    Some(GlobalFlags { endpoints, cacert, cert, key, ..global.clone() })
 }
 
 /// Downloads, verifies and syncs a snapshot. Returns its size and the server version.

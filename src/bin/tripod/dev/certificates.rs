@@ -6,7 +6,6 @@
 
 use std::{
     fs,
-    os::unix::fs::{DirBuilderExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
 };
 
@@ -23,10 +22,10 @@ const MEMBER: &str = "member";
 const ROOT: &str = "root";
 
 /// The private directory of the certificates.
-pub(super) struct Certificates(PathBuf);
+pub(crate) struct Certificates(PathBuf);
 
 impl Certificates {
-    pub(super) fn new(data_dir: &Path) -> Self {
+    pub(crate) fn new(data_dir: &Path) -> Self {
         Self(data_dir.join("dev-certs"))
     }
 
@@ -36,9 +35,7 @@ impl Certificates {
 
     /// Creates or replaces all files.
     pub(super) fn issue(&self) -> anyhow::Result<()> {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
-        // Fails if another user has created the directory, and could replace its files.
-        fs::set_permissions(&self.0, fs::Permissions::from_mode(0o700))?;
+        super::make_private(&self.0)?;
         let now = jiff::Timestamp::now().as_second();
         let subject = |name: &str, hosts: &[&str]| Subject {
             common_name: name.to_owned(),
@@ -56,6 +53,12 @@ impl Certificates {
             issued.replace(&self.path(name, "crt"), &self.path(name, "key"))?;
         }
         Ok(())
+    }
+
+    /// Returns the CA, certificate and key of the cluster's owner, if this user can see them.
+    pub(crate) fn owner_files(&self) -> Option<[PathBuf; 3]> {
+        let files = [self.path(CA, "crt"), self.path(ROOT, "crt"), self.path(ROOT, "key")];
+        files.iter().all(|file| file.is_file()).then_some(files)
     }
 
     /// Returns the settings of a member's peer port and client port.

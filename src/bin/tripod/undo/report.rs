@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tripod::undo::{Change, Decision, Versions};
 use tripod_storage::Revision;
 
-use crate::ctl::go;
+use crate::{ctl::go, output::shell_quote};
 
 /// Prints and counts the lines.
 pub(super) struct Report {
@@ -183,18 +183,6 @@ pub(super) fn apply_command(words: &[OsString], backup: Option<&str>, token: &st
     command.extend(backup.map(|name| format!("--backup {}", shell_quote(name.as_bytes()))));
     command.extend(rest);
     command.join(" ")
-}
-
-fn shell_quote(word: &[u8]) -> String {
-    let is_safe = |byte: &u8| byte.is_ascii_alphanumeric() || b"/_-.,:=@+".contains(byte);
-    match std::str::from_utf8(word) {
-        Ok(text) if !text.is_empty() && word.iter().all(is_safe) => text.to_owned(),
-        Ok(text) => format!("'{}'", text.replace('\'', r"'\''")),
-        Err(_) => {
-            let octal: Vec<String> = word.iter().map(|byte| format!("\\{byte:03o}")).collect();
-            format!("\"$(printf '{}')\"", octal.concat())
-        }
-    }
 }
 
 #[cfg(test)]
