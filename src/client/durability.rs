@@ -194,8 +194,6 @@ impl Client {
         let call = || Box::pin(self.node.call_leader(CALL_NOT_PROMOTED, Bytes::new()));
         match self.site_policy.renewal_calls.get_or_call(call).await {
             Ok(response) if response == CONFIRMED => Ok(()),
-            // A leader of the previous release cannot tell.
-            Err(CallError::UnknownKind(_)) => Ok(()),
             Ok(_) => Err(Error::RemoteSiteLost),
             Err(error) => Err(error.into()),
         }

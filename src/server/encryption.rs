@@ -18,11 +18,7 @@ use std::{
 pub(super) use store::{Decryptor, Failure, range, txn};
 use tokio::time::Instant;
 use tripod_control_plane::ca;
-use tripod_raft::RaftNode;
-use tripod_storage::{
-    command::{Command, Put},
-    version::FormatVersion,
-};
+use tripod_storage::command::Put;
 
 use super::StartError;
 use crate::{
@@ -31,8 +27,6 @@ use crate::{
     encryption::{ValueError, WriteKey, records},
 };
 
-/// The cluster version from which values may be encrypted.
-const FORMAT_VERSION: FormatVersion = 3;
 /// The prefix of the cluster's private keys and of the encryption records.
 const CLUSTER_PREFIX: &str = "/registry/tripod.io/";
 /// Delay between attempts to get ready.
@@ -124,7 +118,6 @@ async fn prepare(client: &Client, has_file: bool) -> Result<bool, Failure> {
     if has_file && is_new {
         let reason = report.error.unwrap_or_default();
         let id = report.keys.last().ok_or(Failure::Encryption(reason))?;
-        raise_cluster_version(client.node()).await?;
         client.put_if(Put::new(records::WRITE_KEY, id.to_string()), 0).await?;
         return Ok(false);
     }
@@ -136,28 +129,4 @@ async fn prepare(client: &Client, has_file: bool) -> Result<bool, Failure> {
         }));
     }
     store::decrypt_all(&keys, &mut kvs).map(|()| true)
-}
-
-/// Raises the version of a cluster that has no Kubernetes data yet. Unlike the leader's usual rule,
-/// this does not wait for members that have never started: they have no older build to return to,
-/// and are refused if they start with one.
-async fn raise_cluster_version(node: &RaftNode) -> Result<(), Failure> {
-    if node.cluster_version() >= FORMAT_VERSION {
-        return Ok(());
-    }
-    let status = node.status();
-    let may_be_older = |id: &&u64| match node.member_version(**id) {
-        Some(version) => version < FORMAT_VERSION,
-        None => {
-            status.leader == Some(**id) || node.state().read().member_attributes(**id).is_some()
-        }
-    };
-    if let Some(id) = status.members.keys().find(may_be_older) {
-        return Err(Failure::Encryption(format!(
-            "encryption needs cluster version {FORMAT_VERSION}, but member {id:x} is unreachable \
-             or limited to an older version; start, upgrade or remove it"
-        )));
-    }
-    node.propose(Command::raise_cluster_version(FORMAT_VERSION)).await.map_err(Error::from)?;
-    Ok(())
 }

@@ -22,7 +22,6 @@ pub(super) const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const CA_KEY: &str = "/registry/tripod.io/authority";
 const KEY_FILE: &str = "tripod-centers/encryption.keys";
-const VERSION_MAX: &str = "ETCD_CLUSTER_VERSION_MAX";
 
 /// Returns a Secret that holds the marker both raw and in base64.
 pub(super) fn secret(name: &str) -> Value {
@@ -187,10 +186,8 @@ fn ca_key_forms(lab: &Lab) -> Result<[Vec<u8>; 2]> {
 }
 
 #[tokio::test]
-async fn existing_cluster_is_encrypted_at_version_3_and_its_plaintext_can_be_removed() -> Result<()>
-{
+async fn existing_cluster_is_encrypted_and_its_plaintext_can_be_removed() -> Result<()> {
     let mut lab = Lab::new(1)?;
-    lab.cluster.members[0].set_env(VERSION_MAX, "2");
     lab.cluster.start_stopped().await?;
     let kube = lab.create_first_secret().await?;
     lab.log_in()?;
@@ -207,19 +204,10 @@ async fn existing_cluster_is_encrypted_at_version_3_and_its_plaintext_can_be_rem
     }
     needles.push(der);
 
+    kube.call_at(lab.api(0), "POST", SECRETS, &secret("second")).await?;
     lab.add_key_flag();
     lab.restart().await?;
-    eventually_blocking("status names the cluster version", TIMEOUT, || {
-        lab.book.sh("tripod encryption status 2>&1 | grep 'needs cluster version 3'")
-    })?;
     check_secret(&kube, lab.api(0), "first").await?;
-    kube.call_at(lab.api(0), "POST", SECRETS, &secret("second")).await?;
-    lab.wait_for_metric("values{state=\"plaintext\"}", 4)?;
-    lab.wait_for_metric("key_pending", 1)?;
-    assert_eq!(lab.write_key()?, "");
-
-    lab.cluster.members[0].set_env(VERSION_MAX, "3");
-    lab.restart().await?;
     lab.book.run("tripod encryption status --wait")?;
     lab.wait_for_metric("values{state=\"current\"}", 4)?;
     assert_ne!(files_with(&needles, &data_dir)?, "", "the runbook says that plaintext remains");

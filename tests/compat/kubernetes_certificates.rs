@@ -34,12 +34,11 @@ struct Fixture {
 }
 
 impl Fixture {
-    async fn start(options: Options, version: &str) -> Result<Self> {
+    async fn start(options: Options) -> Result<Self> {
         let (mut cluster, mut ports) = (Cluster::prepare(options)?, Vec::new());
         for member in &mut cluster.members {
             let port = Port::claim()?;
             member.add_flag(format!("--orchestrator-listen=127.0.0.1:{}", port.number));
-            member.set_env("ETCD_CLUSTER_VERSION_MAX", version);
             ports.push(port);
         }
         cluster.start_stopped().await?;
@@ -120,7 +119,7 @@ impl Fixture {
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_renew_without_a_restart() -> Result<()> {
     let options = Options::candidate(1)?.flag("--kubernetes-certificate-lifetime=16s");
-    let it = Fixture::start(options, "3").await?;
+    let it = Fixture::start(options).await?;
     it.runbook.run("tripod kubeconfig")?;
     let copied = Instant::now();
     // Right after a renewal, so that the next one does not race with the edit.
@@ -148,7 +147,7 @@ async fn certificates_renew_without_a_restart() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn runbook_rotates_both_keys_without_a_failed_request() -> Result<()> {
-    let it = Fixture::start(Options::candidate(3)?.flag("--sim-nodes=1"), "3").await?;
+    let it = Fixture::start(Options::candidate(3)?.flag("--sim-nodes=1")).await?;
     let runbook = &it.runbook;
     runbook.sh(TOKEN_SECRET)?;
     let legacy = eventually_blocking("a token", START_TIMEOUT, || it.secret_field("token"))?;
@@ -222,15 +221,9 @@ async fn runbook_rotates_both_keys_without_a_failed_request() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rotation_waits_for_the_upgrade_and_resumes_after_crashes() -> Result<()> {
-    let mut it = Fixture::start(Options::candidate(3)?, "2").await?;
-    it.refuses("tripod rotate kubernetes-ca trust --force", "requires cluster version 3")?;
+async fn rotation_resumes_after_crashes() -> Result<()> {
+    let mut it = Fixture::start(Options::candidate(3)?).await?;
     let old_ca = fs::read_to_string(it.file(0, "ca.crt"))?;
-    for member in &mut it.cluster.members {
-        member.kill()?;
-        member.set_env("ETCD_CLUSTER_VERSION_MAX", "3");
-    }
-    it.cluster.start_stopped().await?;
 
     // The leader dies before the step has reached everything, and misses the others.
     it.eventually("tripod rotate kubernetes-ca trust --force")?;

@@ -240,7 +240,7 @@ impl Cluster {
             }
         }
         let (Some(write_key), None) = (write_key, next) else {
-            return Some("the leader has not switched keys yet; it needs cluster version 3".into());
+            return Some("the leader has not switched keys yet".into());
         };
         let Some(usage) = self.records.current_usage() else {
             return Some("the leader has not counted the values yet".to_owned());

@@ -279,7 +279,7 @@ fn diverged(view: &View<'_>) -> Vec<String> {
     let is_rare = |hash: &u32| 2 * hashes.values().filter(|it| *it == hash).count() <= hashes.len();
     let mut ids: Vec<u64> =
         hashes.iter().filter(|(_, it)| is_rare(it)).map(|(id, _)| *id).collect();
-    // A build that reports no size does not read its index and revision at the same time.
+    // A report from the etcd API has no size, and its index and revision are of different times.
     let position = |raft: Option<&RaftReport>| {
         raft.filter(|raft| raft.store_bytes.is_some()).map(|it| (it.applied_index, it.revision))
     };

@@ -508,7 +508,7 @@ fn names_slow_and_lagging_members_and_a_changed_layout() {
     let outdated =
         Observations { durability_settings: settings(crate::Durability::Site), ..healthy() }
             .edit("p2", |report| report.durability_settings = settings(crate::Durability::Quorum));
-    // The other members are of a build that reports no timeout.
+    // The other members report no timeout.
     let timeout = |ms| {
         Observations { election_timeout_ms: Some(1_000), ..healthy() }
             .edit("p2", |report| report.election_timeout_ms = Some(ms))

@@ -2,6 +2,8 @@
 //!
 //! Missing fields take their defaults, so that members of different versions can read each other's
 //! reports. IDs are 64-bit integers, which JavaScript rounds.
+//!
+//! The report of a member without the recovery API is derived from its etcd API, and lacks most fields.
 
 use serde::{Deserialize, Serialize};
 use tripod_raft::LogSummary;
@@ -74,14 +76,13 @@ pub struct MemberReport {
     pub site: String,
     /// Its advertised peer URLs.
     pub peer_urls: Vec<String>,
-    /// Its build. Builds of format version 2 do not report it.
+    /// Its build.
     pub build: Option<Build>,
     /// The highest format version that its build supports and its configuration allows.
     pub format_version_max: FormatVersion,
-    /// Its `default-durability` and `when-site-lost`, as lines of a configuration file. Earlier
-    /// builds report none.
+    /// Its `default-durability` and `when-site-lost`, as lines of a configuration file.
     pub durability_settings: Vec<String>,
-    /// Its `election-timeout` in milliseconds. Earlier builds do not report it.
+    /// Its `election-timeout` in milliseconds.
     pub election_timeout_ms: Option<u64>,
     /// Its phase.
     pub phase: Phase,
@@ -99,7 +100,7 @@ pub struct MemberReport {
     /// that is unknown.
     pub served_us: u64,
     /// When its cluster was restored from a backup, in microseconds since 1970, or 0 if never.
-    /// Epochs start again at a restore. `None` from a build that does not record this.
+    /// Epochs start again at a restore.
     pub restored_us: Option<u64>,
     /// The epoch of the cluster that it belongs to. Each promotion starts a higher one.
     pub epoch: u64,
@@ -109,7 +110,7 @@ pub struct MemberReport {
     pub newest_epoch: u64,
     /// The promotion that it has accepted, until it serves in that epoch.
     pub decision: Option<Decision>,
-    /// Its record of switchovers. `None` from a build that has none.
+    /// Its record of switchovers.
     pub primary: Option<Primary>,
     /// Its Raft state, while Raft runs.
     pub raft: Option<RaftReport>,
@@ -197,15 +198,15 @@ pub struct RaftReport {
     /// The leader, if there was contact with it within two election timeouts and it has a quorum.
     pub leader: Option<u64>,
     /// Whether this member won `term` but has lost contact with a quorum. A candidate also has no
-    /// leader, but has not lost a quorum. Earlier builds do not report this.
-    pub has_lost_quorum: Option<bool>,
+    /// leader, but has not lost a quorum.
+    pub has_lost_quorum: bool,
     /// The current term.
     pub term: u64,
     /// The index of the last log entry.
     pub last_log_index: u64,
     /// The index of the last applied entry.
     pub applied_index: u64,
-    /// The term of that entry. Earlier builds do not report this.
+    /// The term of that entry.
     pub applied_term: Option<u64>,
     /// The store's revision.
     pub revision: Revision,
@@ -256,7 +257,7 @@ pub struct MembershipEntry {
     pub name: String,
     /// Whether it is a learner.
     pub is_learner: bool,
-    /// Its peer URLs. Earlier builds do not report them.
+    /// Its peer URLs.
     pub peer_urls: Vec<String>,
 }
 

@@ -14,7 +14,7 @@ use futures::future::join_all;
 use tokio::{task::LocalSet, time::Instant};
 use tripod_storage::command::{Compare, CompareResult, CompareTarget, Put, Range, Txn};
 
-use super::{FORMAT_VERSION, Failure, store};
+use super::{Failure, store};
 use crate::{
     client::{Client, Error},
     encryption::{
@@ -118,9 +118,7 @@ impl Rotation {
         for former in records.members.keys().filter(|id| !members.contains(id)) {
             client.delete(records::member_key(*former)).await?;
         }
-        if let Some(id) = records.agreed_key(&members).filter(|id| Some(*id) != write_key.id)
-            && client.node().cluster_version() >= FORMAT_VERSION
-        {
+        if let Some(id) = records.agreed_key(&members).filter(|id| Some(*id) != write_key.id) {
             tracing::info!(key = %id, "every member has the encryption key; switching to it");
             client.put_if(Put::new(records::WRITE_KEY, id.to_string()), write_key.revision).await?;
             return Ok(true);

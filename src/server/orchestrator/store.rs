@@ -16,7 +16,6 @@ use tripod_raft::LeaderState;
 use tripod_storage::{
     Rejected, Revision,
     command::{Range, RangeResponse, Txn, TxnResponse},
-    version::FormatVersion,
 };
 
 use crate::{
@@ -147,9 +146,8 @@ impl MemberStore for StoreClient {
         self.client.node().is_stopped()
     }
 
-    fn membership(&self) -> (FormatVersion, Vec<String>) {
-        let names = unwatched(|| self.client.members()).iter().map(|it| it.name.clone()).collect();
-        (self.client.node().cluster_version(), names)
+    fn member_names(&self) -> Vec<String> {
+        unwatched(|| self.client.members()).into_iter().map(|member| member.name).collect()
     }
 
     fn promotion(&self) -> Option<Promotion> {

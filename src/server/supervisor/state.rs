@@ -473,9 +473,7 @@ impl Recovery {
 /// Returns whether the report of the leader of `term` shows that it can no longer commit. The
 /// report may predate its election.
 fn cannot_commit(leader: &MemberReport, term: u64) -> bool {
-    let has_lost_quorum = |raft: &RaftReport| {
-        raft.term == term && raft.has_lost_quorum.unwrap_or(raft.leader.is_none())
-    };
+    let has_lost_quorum = |raft: &RaftReport| raft.term == term && raft.has_lost_quorum;
     leader.is_fenced() || leader.raft.as_ref().is_some_and(has_lost_quorum)
 }
 
@@ -500,7 +498,7 @@ pub(in crate::server) fn local_raft_report(node: &RaftNode) -> RaftReport {
     RaftReport {
         cluster_version: node.cluster_version(),
         leader,
-        has_lost_quorum: Some(status.leader == Some(status.node_id) && leader.is_none()),
+        has_lost_quorum: status.leader == Some(status.node_id) && leader.is_none(),
         term: status.term,
         last_log_index: status.last_log_index,
         applied_term: Some(status.applied_term),
@@ -539,10 +537,9 @@ mod tests {
             let raft = RaftReport { term: 2, has_lost_quorum, ..RaftReport::default() };
             MemberReport { raft: Some(raft), ..MemberReport::default() }
         };
-        assert!(!cannot_commit(&leaderless(Some(false)), 2));
-        assert!(cannot_commit(&leaderless(Some(true)), 2));
-        assert!(!cannot_commit(&leaderless(Some(true)), 3), "it was elected again");
-        assert!(cannot_commit(&leaderless(None), 2), "an earlier build");
+        assert!(!cannot_commit(&leaderless(false), 2));
+        assert!(cannot_commit(&leaderless(true), 2));
+        assert!(!cannot_commit(&leaderless(true), 3), "it was elected again");
     }
 
     #[test]

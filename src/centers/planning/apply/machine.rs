@@ -146,10 +146,6 @@ impl Machine {
 
     /// Returns whether `entry` has the machine's old or new address.
     pub(super) fn hosts(&self, entry: &MembershipEntry) -> bool {
-        // Earlier builds do not report the URLs.
-        if entry.peer_urls.is_empty() {
-            return entry.name == self.name() && !(self.state.is_ok() && self.is_empty());
-        }
         let old = self.running_member().client_url;
         let mut urls = entry.peer_urls.iter().filter_map(|url| url.parse::<Url>().ok());
         urls.any(|url| [self.host(), old.host()].contains(&url.host()))

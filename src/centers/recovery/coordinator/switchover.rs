@@ -17,8 +17,6 @@ use crate::centers::{
     recovery::{Action, MemberReport, Phase},
 };
 
-/// An older release would ignore the primary site, so no member must be able to return to one.
-const CLUSTER_VERSION_MIN: tripod_storage::version::FormatVersion = 4;
 /// How long the checks may fail before a refusal. A leader may be handing over, or a member catching up.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -111,15 +109,7 @@ fn check(survey: &Survey) -> Result<&MemberReport, Cause> {
     if is_promoted(leader) {
         return not_ready("a site is promoted and has not failed back".to_owned());
     }
-    if raft.cluster_version < CLUSTER_VERSION_MIN {
-        return not_ready(format!(
-            "the upgrade to cluster version {CLUSTER_VERSION_MIN} is not complete"
-        ));
-    }
     for member @ MemberReport { name, member_id, .. } in &survey.reports {
-        if member.primary.is_none() {
-            return not_ready(format!("{name} must be upgraded first"));
-        }
         if member.phase != Phase::Serving
             || member.cluster_id != leader.cluster_id
             || member.leader().is_none()

@@ -167,7 +167,7 @@ struct Follower<'a> {
 impl Follower<'_> {
     /// Makes one pass, and returns the delay before the next.
     async fn sync(&self) -> Result<Duration, String> {
-        // Members of the previous release lack the endpoint, and renewal must work with them.
+        // A failure here must not delay a renewal, or hide that the certificate has expired.
         let expected: Expected = match self.client.get(PATH).await {
             Ok(value) => serde_json::from_value(value).map_err(|error| error.to_string())?,
             Err(error) => {

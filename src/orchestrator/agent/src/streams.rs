@@ -25,7 +25,7 @@ use tokio::{
     task::JoinHandle,
     time::{sleep, timeout},
 };
-use tripod_kube_api::{meta::text, usage::ACCEPT_HEADER};
+use tripod_kube_api::meta::text;
 
 use crate::{AgentContext, Stream, cri::proto, logs, metrics, pod::POD_UID_LABEL};
 
@@ -62,13 +62,8 @@ pub(crate) async fn serve(agent: &AgentContext) {
     tokio::join!(maintain, logs::rotate(agent));
 }
 
-/// Opens a connection to a member and upgrades it at `path`. Also returns whether the member
-/// accepts usage reports.
-async fn upgrade(
-    agent: &AgentContext,
-    server: &str,
-    path: &str,
-) -> io::Result<(Box<dyn Stream>, bool)> {
+/// Opens a connection to a member and upgrades it at `path`.
+async fn upgrade(agent: &AgentContext, server: &str, path: &str) -> io::Result<Box<dyn Stream>> {
     let stream = timeout(IDLE_TIMEOUT, agent.client.dial(server)).await??;
     let (mut sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
@@ -86,15 +81,14 @@ async fn upgrade(
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         return Err(io::Error::other(format!("{path}: {}", response.status())));
     }
-    let accepts_usage = response.headers().contains_key(ACCEPT_HEADER);
     let upgraded = hyper::upgrade::on(response).await.map_err(io::Error::other)?;
-    Ok((Box::new(TokioIo::new(upgraded)), accepts_usage))
+    Ok(Box::new(TokioIo::new(upgraded)))
 }
 
 /// Receives requests from one member, and reports resource usage to it, until the tunnel fails.
 async fn run_tunnel(agent: AgentContext, server: String) {
     let path = format!("/tripod.io/nodes/{}/tunnel", agent.options.name);
-    let (stream, accepts_usage) = match upgrade(&agent, &server, &path).await {
+    let stream = match upgrade(&agent, &server, &path).await {
         Ok(upgraded) => upgraded,
         Err(error) => {
             tracing::debug!(%error, server, "failed to open tunnel to member");
@@ -104,7 +98,7 @@ async fn run_tunnel(agent: AgentContext, server: String) {
     let (reader, writer) = tokio::io::split(stream);
     tokio::select! {
         () = receive_requests(&agent, &server, reader) => {}
-        _ = agent.usage.send(writer), if accepts_usage => {}
+        _ = agent.usage.send(writer) => {}
     }
 }
 
@@ -134,7 +128,7 @@ async fn receive_requests(agent: &AgentContext, server: &str, tunnel: impl Async
 /// Serves one request on a new connection.
 async fn handle_request(agent: &AgentContext, server: &str, request: &Value) -> io::Result<()> {
     let path = format!("/tripod.io/nodes/{}/streams/{}", agent.options.name, text(request, "id"));
-    let (mut stream, _) = upgrade(agent, server, &path).await?;
+    let mut stream = upgrade(agent, server, &path).await?;
     let (uid, container) = (text(request, "uid"), text(request, "container"));
     let error_line = |reason: String| format!("{}\n", json!({ "error": reason }));
     const OK_LINE: &str = "{}\n";

@@ -1,14 +1,11 @@
 //! The CPU and memory usage that an agent reports to the members. It is never stored.
 //!
-//! A report is one JSON line on the agent's tunnel. An agent sends reports only to a member that
-//! accepted the tunnel with [`ACCEPT_HEADER`], because older members close a tunnel that has data.
+//! A report is one JSON line on the agent's tunnel.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-/// The response header by which a member asks for reports.
-pub const ACCEPT_HEADER: &str = "tripod-accept-usage";
 /// Interval between reports.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum length of an encoded report, including its newline. Enough for about 1,500 containers.

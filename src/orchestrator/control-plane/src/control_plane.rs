@@ -104,8 +104,7 @@ impl ControlPlane {
         outbound.pod_network = Some(settings.pods);
         let members = Arc::clone(&store);
         let rotation = RotationContext::new(Box::new(move || {
-            let (version, names) = members.membership();
-            (version, names.iter().map(|name| lease_name(name)).collect())
+            members.member_names().iter().map(|name| lease_name(name)).collect()
         }));
         let registry = Registry::new(cache, store.clone(), env, Arc::new(settings), "".into())
             .connected(outbound, rotation);

@@ -11,7 +11,6 @@ use tripod_kube_api::{kinds::Resource, status::Status};
 use tripod_storage::{
     KeyValue, Revision,
     command::{Event, Range, RangeResponse, Txn, TxnResponse},
-    version::FormatVersion,
 };
 
 /// An error from the store.
@@ -140,8 +139,8 @@ pub trait MemberStore: Store {
     /// Returns whether the member has stopped.
     fn is_stopped(&self) -> bool;
 
-    /// Returns the cluster version and the names of all members.
-    fn membership(&self) -> (FormatVersion, Vec<String>);
+    /// Returns the names of all members.
+    fn member_names(&self) -> Vec<String>;
 
     /// Returns the promotion that the cluster runs under, from the promotion until failback.
     fn promotion(&self) -> Option<Promotion>;

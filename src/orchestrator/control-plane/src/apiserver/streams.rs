@@ -33,7 +33,6 @@ use tokio::{io::AsyncReadExt as _, sync::mpsc};
 use tripod_kube_api::{
     meta::{items, text},
     status::{FieldError, Status},
-    usage::ACCEPT_HEADER,
 };
 
 use super::{
@@ -260,8 +259,9 @@ impl ApiServer {
         let (tunnels, name, stream) =
             (Arc::clone(&self.shared.tunnels), name.to_owned(), stream.map(str::to_owned));
         let (usage, env) = (self.registry.usage.clone(), Arc::clone(&self.registry.env));
+        // Some agents of format version 6 report their usage only if the last header asks for it.
         let response_headers =
-            [("upgrade", "tripod-tunnel"), ("connection", "Upgrade"), (ACCEPT_HEADER, "1")];
+            [("upgrade", "tripod-tunnel"), ("connection", "Upgrade"), ("tripod-accept-usage", "1")];
         let response_headers =
             response_headers.map(|(name, value)| (name, value.to_owned())).into();
         // A tunnel never ends, so shutdown must not wait for it.

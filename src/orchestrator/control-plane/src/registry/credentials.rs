@@ -16,7 +16,7 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tripod_kube_api::{meta::text, status::Status, time};
-use tripod_storage::{Revision, version::FormatVersion};
+use tripod_storage::Revision;
 
 use super::{
     ROOT_CA_CONFIG_MAP, Registry,
@@ -39,8 +39,6 @@ pub(super) const VERSION_ANNOTATION: &str = "tripod.io/credentials-version";
 const EXPIRY_ANNOTATION: &str = "tripod.io/certificate-expiry";
 /// The ConfigMap in `kube-system` that tells aggregated servers whom to trust.
 pub(crate) const AUTHENTICATION_CONFIG_MAP: &str = "extension-apiserver-authentication";
-/// Members of earlier versions read the records only at startup, and ignore a rotation.
-const ROTATION_VERSION_MIN: FormatVersion = 3;
 /// Name prefix of simulated nodes, which have no agent.
 const SIMULATED_PREFIX: &str = "simulated-";
 /// Maximum number of entries in [`RotationStatus::pending`].
@@ -69,8 +67,8 @@ impl From<&str> for Bundle {
     }
 }
 
-/// Returns the cluster version, and the members' names as they appear in their Leases.
-pub type Membership = Box<dyn Fn() -> (FormatVersion, Vec<String>) + Send + Sync>;
+/// Returns the members' names as they appear in their Leases.
+pub type Membership = Box<dyn Fn() -> Vec<String> + Send + Sync>;
 
 /// What a member needs to serve rotations.
 #[derive(Default)]
@@ -87,7 +85,7 @@ impl RotationContext {
         Self { membership: Some(membership), published: Mutex::default() }
     }
 
-    fn membership(&self) -> (FormatVersion, Vec<String>) {
+    fn membership(&self) -> Vec<String> {
         self.membership.as_ref().map(|membership| membership()).unwrap_or_default()
     }
 }
@@ -210,13 +208,6 @@ impl Registry {
         let (cluster, cluster_revision) = self.authority(ca::STORAGE_KEY, true).await?;
         let (front_proxy, proxy_revision) =
             self.authority(ca::FRONT_PROXY_STORAGE_KEY, true).await?;
-        let (version, _) = self.rotation.membership();
-        if version < ROTATION_VERSION_MIN {
-            return Err(Status::bad_request(format!(
-                "rotation requires cluster version {ROTATION_VERSION_MIN}, and this cluster has \
-                 version {version}; upgrade all members first"
-            )));
-        }
         let previous = cluster.phase(subject);
         let phase = previous.after(step, subject).map_err(Status::bad_request)?;
         if phase == previous {
@@ -315,7 +306,7 @@ impl Registry {
 
     /// Returns the members that report another version, and whether each still renews its Lease.
     fn stale_members(&self, version: &str) -> Vec<(String, bool)> {
-        let (_, names) = self.rotation.membership();
+        let names = self.rotation.membership();
         let all = self.cache.objects(leases(), "kube-system").into_iter();
         let stale = all.filter_map(|lease| {
             advertised_address(&lease)?;
