@@ -116,6 +116,10 @@ fn action_for_key(key: &str) -> Option<Action> {
     if REMOVED_KEYS.contains(&key) {
         return Some(Action::Ignored("this setting was removed in etcd 3.5"));
     }
+    // Every file that a build of format 1 rendered has this key.
+    if key == "lost-center-timeout" {
+        return Some(Action::Ignored("the votes of a lost center are never suspended"));
+    }
     if key == "discovery-config" {
         let reason = "discovery services are not supported; list all members in initial-cluster";
         return Some(Action::Ignored(reason));
