@@ -37,6 +37,7 @@ mod roles;
 mod rollout;
 mod security;
 mod snapshots;
+mod stored_data;
 mod stream_floods;
 mod tls;
 mod undo;
