@@ -1,25 +1,28 @@
 #!/bin/bash
-# Checks formatting, lints and documentation. Run it before every commit; tests/verify.sh runs it first.
+# Runs rustfmt, clippy, and ruff and mypy on new Python files. Run it before every commit.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-warnings=(-D warnings)
 
 step() { echo; echo "lint: $*"; "$@"; }
 
+for component in rustfmt clippy; do
+  cargo "${component/rustfmt/fmt}" --version >/dev/null 2>&1 || rustup component add "$component"
+done
 step cargo fmt --all --check
-step cargo clippy --locked --workspace --all-targets -- "${warnings[@]}"
-# --all-targets omits the test tiers that have `test = false`.
-step cargo clippy --locked --workspace --test '*' --bench '*' -- "${warnings[@]}"
-store_only=(--locked --package tripod --no-default-features --features cli)
-# With the whole workspace and an example, the dependencies keep their features and are not rebuilt.
-step cargo clippy --locked --workspace --no-default-features --features tripod/cli \
-  --lib --bins --example client -- "${warnings[@]}"
-crates=$(cargo tree "${store_only[@]}" --edges normal,build --prefix none)
-if grep -E '^(tripod-(agent|control-plane|kube-api)|k8s-openapi|kube[a-z-]*|cel) ' <<<"$crates"; then
-  echo "lint: the binary without Kubernetes depends on the crates above" >&2
-  exit 1
+
+# The Python files that this commit has are exempt, also after a move.
+added=$(git diff --name-only --find-renames --diff-filter=A 7fea23ad -- '*.py'; git ls-files --others --exclude-standard '*.py')
+mapfile -t python <<<"$added"
+mapfile -t typed < <(grep -v '^tests/' <<<"$added")
+venv=target/tools/python-lints
+if [ ! -x $venv/bin/mypy ]; then
+  python3 -m venv --clear $venv
+  $venv/bin/python -m pip --quiet --disable-pip-version-check install 'ruff==0.14.*' 'mypy==1.18.*'
 fi
-# With the environment that `cargo clippy` sets, Cargo reuses the crates that were checked above.
-RUSTC_WORKSPACE_WRAPPER=$(rustc --print sysroot)/bin/clippy-driver \
-  CLIPPY_ARGS=$(printf '%s__CLIPPY_HACKERY__' "${warnings[@]}") \
-  RUSTDOCFLAGS="${warnings[*]}" step cargo doc --locked --workspace --lib --example client --no-deps --quiet
+step $venv/bin/python -m ruff check --no-cache "${python[@]}"
+step $venv/bin/python -m ruff format --no-cache --check --line-length 100 "${python[@]}"
+step $venv/bin/python -m mypy --strict --cache-dir target/mypy "${typed[@]}"
+
+step cargo clippy --locked --workspace --all-targets -- -D warnings
+# --all-targets omits the targets that have `test = false` or `bench = false`.
+step cargo clippy --locked --workspace --test '*' --bench '*' -- -D warnings

@@ -4,13 +4,13 @@
 #   scripts/package-crates.sh [--no-verify]     --no-verify skips the builds
 set -euo pipefail
 cd "$(dirname "$0")/.."
-mapfile -t crates < <(cargo metadata --locked --no-deps --format-version 1 |
-  python3 -c 'import json, sys; print(*(p["name"] for p in json.load(sys.stdin)["packages"] if p["publish"] is None), sep="\n")')
 dir=target/crates
 rm -f $dir/package/*.crate
-cargo package --locked --allow-dirty --target-dir $dir "${crates[@]/#/--package=}" "$@"
-for crate in "${crates[@]}"; do
-  files=$(tar -tzf $dir/package/"$crate"-[0-9]*.crate | cut -d/ -f2-)
+mkdir -p $dir
+cargo package --locked --allow-dirty --target-dir $dir "$@" 2>&1 | tee $dir/log
+if grep ^warning $dir/log >&2; then exit 1; fi
+for crate in "$dir"/package/*.crate; do
+  files=$(tar -tzf "$crate" | cut -d/ -f2-)
   for file in README.md LICENSE-APACHE LICENSE-MIT; do
     grep --quiet --line-regexp $file <<<"$files" || { echo "package-crates: $crate lacks $file" >&2; exit 1; }
   done

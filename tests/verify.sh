@@ -1,45 +1,90 @@
 #!/bin/bash
-# Installs the test dependencies and runs every check and test tier. CI runs this script.
+# Runs tiers of tests. docs/contributing.md describes them.
 #
-# TRIPOD_TEST_SEED reproduces a randomized test, and TRIPOD_LIMITS=full runs the scale tier and the
+#   tests/verify.sh              the quick tier, which needs only Rust and a C compiler
+#   tests/verify.sh TIER...      lint, simulate, compat or system; each installs its tools on Debian
+#   tests/verify.sh all
+#
+# TRIPOD_TEST_SEED reproduces a randomized test, and TRIPOD_LIMITS=full runs the scale tests and the
 # extreme-value test at full size.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export PATH="$PWD/target/tools/deny/bin:$PWD/target/tools/nextest/bin:$PATH"
 export PROPTEST_DISABLE_FAILURE_PERSISTENCE=true   # print failing seeds instead of writing them to the tree
 export RUST_BACKTRACE=0
+# With the whole workspace, all commands give the dependencies the same features, and share one build.
+workspace=(--locked --workspace)
 
 step() { printf '\nverify [%d s]: %s\n' $SECONDS "$*"; "$@"; }
+fail() { echo "verify: $*" >&2; exit 1; }
 
-targets=(--locked --workspace --lib --bins --test '*')
-wrapped=(env "RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/rustc-for-tests.sh")
-build() {
-  step scripts/lint.sh   # fmt, clippy and doc
-  # The tests run the examples. Unit tests compile while the examples wait for the library.
-  step "${wrapped[@]}" cargo build --locked --workspace --examples --tests
-  step "${wrapped[@]}" cargo test "${targets[@]}" --no-run
-  step scripts/build-previous.sh   # reuses the dependencies that were just built
+quick() {
+  local sample sampled=(--test api --test cluster --test seeds) listed
+  local run=(timeout --foreground --verbose 30m cargo test "${workspace[@]}" --no-fail-fast)
+  mapfile -t sample < <(grep '^[a-z]' tests/quick.txt)
+  step cargo build "${workspace[@]}" --examples --tests
+  listed=$(cargo test --quiet "${workspace[@]}" "${sampled[@]}" -- --list)
+  for name in "${sample[@]}"; do
+    grep -q "^$name" <<<"$listed" || fail "tests/quick.txt names $name, which is no test; correct that line"
+  done
+  # Most tests wait for elections and timeouts, so more of them run at once than there are cores.
+  export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) + 2))}
+  step "${run[@]}" --lib --bins --test membership --test replication --test batch_memory --test golden --test memory --test startup -- --quiet
+  step "${run[@]}" "${sampled[@]}" -- "${sample[@]}"
+  step "${run[@]}" --doc -- --quiet
 }
 
-# Downloads and the compilation of a large crate each leave a core idle, so the builds run beside the other
-# steps. They have a process group of their own, which ends with this script.
-step scripts/setup.sh --system-only
-set -m; build </dev/null & builds=$!; set +m
-trap 'kill -- -$builds 2>/dev/null || true' EXIT
-step scripts/setup.sh
-step cargo deny --log-level error check bans licenses sources
-wait $builds || { echo "verify: a lint or build failed; its error is above" >&2; exit 1; }
+lint() {
+  step scripts/setup.sh lint
+  step scripts/lint.sh
+  step cargo deny --log-level error check bans licenses sources
+  # With an example, the dependencies keep their features and are not checked again.
+  step cargo clippy "${workspace[@]}" --no-default-features --features tripod/cli --lib --bins --example client -- -D warnings
+  crates=$(cargo tree --locked --package tripod --no-default-features --features cli --edges normal,build --prefix none)
+  ! grep -E '^(tripod-(agent|control-plane|kube-api)|k8s-openapi|kube[a-z-]*|cel) ' <<<"$crates" ||
+    fail "the binary without Kubernetes depends on the crates above"
+  # With the environment that `cargo clippy` sets, Cargo reuses the crates that were checked above.
+  RUSTC_WORKSPACE_WRAPPER=$(rustc --print sysroot)/bin/clippy-driver \
+    CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__ RUSTDOCFLAGS="-D warnings" \
+    step cargo doc "${workspace[@]}" --lib --example client --no-deps --quiet
+  cargo run --locked --quiet --package tripod-kubernetes-schemas --features generate | cmp - src/orchestrator/api/schemas.json ||
+    fail "src/orchestrator/api/schemas.json is outdated; docs/contributing.md has the command that writes it"
+  step tests/embed/run.sh
+}
 
-# No test needs this check, so it gets the CPU time in which the tests wait.
-set -m; step chrt --idle 0 tests/embed/run.sh --check </dev/null & builds=$!; set +m
+# Runs the test targets in the arguments on an optimized build.
+optimized() {
+  local -x RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/rustc-for-tests.sh
+  step cargo build "${workspace[@]}" --profile checked --examples "$@"
+  step cargo nextest run "${workspace[@]}" --cargo-profile checked "$@"
+}
 
-if [ "$(id -u)" != 0 ]; then
-  step sudo true
-  export NEXTEST_PROFILE=sudo   # runs the system tier as root
-fi
-step "${wrapped[@]}" cargo nextest run "${targets[@]}"
-step "${wrapped[@]}" cargo test --locked --workspace --doc
-echo "verify [$SECONDS s]: waiting for tests/embed/run.sh --check, which runs only while a core is idle"
-wait $builds || { echo "verify: tests/embed/run.sh --check failed; its error is above" >&2; exit 1; }
-trap - EXIT
-echo "verify [$SECONDS s]: passed"
+simulate() {
+  step scripts/setup.sh simulate
+  optimized --test seeds --test model --test cluster --test api --test distance --test outdated --test power
+}
+
+compat() {
+  step scripts/setup.sh compat
+  optimized --test compat
+}
+
+system() {
+  if [ "$(id -u)" != 0 ]; then
+    step sudo true
+    local -x NEXTEST_PROFILE=sudo
+  fi
+  step scripts/setup.sh system
+  step scripts/build-commit.sh 7fea23ad   # the previous release
+  optimized --test system --test scale
+}
+
+tiers=("${@:-quick}")
+[ "${tiers[*]}" != all ] || tiers=(quick lint simulate compat system)
+for tier in "${tiers[@]}"; do
+  [[ $tier =~ ^(quick|lint|simulate|compat|system)$ ]] || fail "no tier $tier; choose quick, lint, simulate, compat, system or all"
+done
+for tier in "${tiers[@]}"; do
+  "$tier"
+  echo "verify [$SECONDS s]: the $tier tier passed"
+done

@@ -11,8 +11,12 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
-    # The tests need Debian's packages, and root for namespaces and loop devices.
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        tier: [quick, lint, simulate, compat, system]
+    # The longer tiers need Debian's packages, and root for namespaces and loop devices.
     container:
       image: rust:bookworm
       options: --privileged
@@ -22,4 +26,4 @@ jobs:
           # The upgrade test builds an earlier commit.
           fetch-depth: 0
       - run: git config --global --add safe.directory "$PWD"
-      - run: .ci/run
+      - run: tests/verify.sh ${{ matrix.tier }}

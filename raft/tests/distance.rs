@@ -112,18 +112,19 @@ async fn rounds_overlap_for_a_distant_quorum_and_stay_within_the_quota() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    // Each client writes until it is rejected.
+    // Each client writes until it is rejected. Without their pauses, all would end up in one round.
     let clients = |value: String| {
         let leader = &leader;
         join_all((0..16).map(move |client| {
             let value = value.clone();
             async move {
-                tokio::time::sleep(Duration::from_millis(2 * client)).await;
                 while leader
                     .propose(put("k", &value))
                     .await
                     .is_ok_and(|it| it.applied.outcome.is_ok())
-                {}
+                {
+                    tokio::time::sleep(Duration::from_millis(2 * client)).await;
+                }
             }
         }))
     };

@@ -13,6 +13,7 @@ mod plain_http;
 mod security_advisories;
 mod source_lints;
 mod streaming;
+mod tiers;
 mod tls;
 mod ui;
 mod websocket;

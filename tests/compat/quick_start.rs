@@ -13,8 +13,9 @@ use tripod_test_support::{
 /// curl's exit code when `--max-time` expires.
 const CURL_TIMED_OUT: i32 = 28;
 /// Expected output substrings of the curl commands of the README and of `docs/usage.md`, in order.
-const CURL_RESPONSES: [&str; 10] = [
+const CURL_RESPONSES: [&str; 11] = [
     "",
+    "hello",
     "\"value\":\"aGVsbG8=\"",
     "\"revision\":",
     "\"value\":\"YmFy\"",

@@ -39,7 +39,7 @@ def run(lab, *prefixes, on=None, **examples):
     return output
 
 
-EXAMPLES = {"retire": " retire", "revision": "1234", "s3": "https://s3.example.com", "etc": "/etc/tripod/", "key": '"$OLD_KEY"', "certs": "--dir certs",
+EXAMPLES = {"held": "cluster-version-max: 6", "retire": " retire", "revision": "1234", "s3": "https://s3.example.com", "etc": "/etc/tripod/", "key": '"$OLD_KEY"', "certs": "--dir certs",
             "voter": "http://10.0.0.1:2379", "package": "scripts/package.sh", "endpoints": "https://10.0.0.1:2379,https://10.0.0.2:2379"}
 
 
@@ -250,7 +250,7 @@ def upgrade(lab):
         lab.on(address, """mkdir -p /var/lib/dpkg; cp /opt/status /var/lib/dpkg; dpkg --install /opt/sshd/sudo_*.deb
             useradd --password '*' deployer; chmod 644 /opt/key.pub
             echo 'deployer ALL=NOPASSWD: ALL' > /etc/sudoers.d/deployer""")
-    # The previous release has no `apply`, so this build plays it, under a lower version. upgrade.py runs the real one.
+    # This build plays a release with a lower format version. upgrade.py runs the real one.
     # Only a debug build has its version in one piece.
     version = sh("./new --version").split()[1].encode()
     pathlib.Path("bin/tripod").write_bytes(pathlib.Path("new").read_bytes().replace(version, re.sub(rb"\d", b"0", version)))
@@ -259,7 +259,7 @@ def upgrade(lab):
         {APPLY} --ssh-config deployer_config; sed -i '$d' city.yaml; tripod ctl put kept 1""")
 
     def step(*commands, outdated, version=2):
-        run(lab, "roll()", "next()", "roll_all()", *commands)
+        run(lab, "roll()", "next()", "roll_all()", *commands, held="cluster-version-max: 2")
         state = wait_for(lambda: (it := healthy()["upgrade"])["clusterVersion"] == version and it, "the cluster version")
         assert_equal(len(state["outdated"]), outdated)
 

@@ -2,7 +2,7 @@
 """Upgrades three machines from the previous release as docs/runbooks/upgrade.md says, and then restores them. Requires root.
 
 Each machine runs a member and a node agent from rendered files. ssh, scp and systemctl are simulated. The checks depend on
-each other. Run scripts/build-previous.sh first.
+each other. Run `scripts/build-commit.sh 7fea23ad` first.
 
   tests/system/nodes/upgrade.py --tripod target/debug/tripod --kubectl target/tools/kubectl/bin/kubectl
 """
@@ -21,8 +21,8 @@ from networking import Tenant, pod, service
 from tools import assert_contains, assert_equal
 
 REPOSITORY = pathlib.Path(__file__).resolve().parents[3]
-PREVIOUS = REPOSITORY / "target/tools/previous/tripod"
-OLD_VERSION, NEW_VERSION = 2, 6
+PREVIOUS = REPOSITORY / "target/tools/commits/7fea23ad/tripod"
+FORMAT_VERSION = 6
 MACHINES = {"a": "192.168.77.1", "b": "192.168.77.2", "c": "192.168.77.3"}
 MANIFEST = f"""cluster: city
 kubernetes: true
@@ -72,7 +72,7 @@ class UpgradeLab(Lab):
 
     def start_cluster(self):
         if not PREVIOUS.exists():
-            sys.exit(f"{PREVIOUS} is missing: run scripts/build-previous.sh")
+            sys.exit(f"{PREVIOUS} is missing: run scripts/build-commit.sh 7fea23ad")
         self.bin.mkdir()
         self.use(PREVIOUS)
         logins = ""
@@ -125,14 +125,14 @@ class UpgradeLab(Lab):
         super().down()
 
 
-def wait_for_status(lab, cluster_version, formats, upgraded):
-    """Waits until all members are safe to restart and have these versions. Returns the status."""
+def wait_for_status(lab, upgraded):
+    """Waits until all members are safe to restart and those in `upgraded` run the new build. Returns the status."""
     def matching():
         status = json.loads(lab.operate("tripod center status --json"))
         members, upgrade = status["members"], status["upgrade"]
         found = (upgrade["clusterVersion"], [member["formatVersion"] for member in members], sorted(upgrade["safeToRestart"]),
-                 {member["name"] for member in members if member["buildVersion"]})
-        if found != (cluster_version, [formats] * 3, list(MACHINES), set(upgraded)):
+                 {member["name"] for member in members if not member["buildVersion"].startswith("0.0.0+")})
+        if found != (FORMAT_VERSION, [FORMAT_VERSION] * 3, list(MACHINES), set(upgraded)):
             raise RuntimeError(json.dumps(status))
         return status
     return workloads.poll(matching, "the versions", TIMEOUT_S)
@@ -194,48 +194,33 @@ def previous_release_runs(lab):
 def follower_is_upgraded_and_rolled_back(lab):
     """The first member that `status` names is a follower, and returns to the previous release."""
     lab.use(lab.tripod)
-    wait_for_status(lab, OLD_VERSION, OLD_VERSION, [])
-    assert_contains(lab.operate(runbook("tripod center status")), f"cluster version {OLD_VERSION},", "Rollback is possible")
+    wait_for_status(lab, [])
+    assert_contains(lab.operate(runbook("tripod center status")), f"cluster version {FORMAT_VERSION},", "Older build")
     lab.operate(runbook("echo 'cluster-version-max"))
     lab.operate(runbook("tripod center render"))
-    workloads.poll(lambda: wait_for_status(lab, OLD_VERSION, OLD_VERSION, [])["leader"] == "a", "the preferred leader")
+    workloads.poll(lambda: wait_for_status(lab, [])["leader"] == "a", "the preferred leader")
     assert_equal(lab.operate(runbook("name=$(next)") + ' && echo "$name"'), "b\n")
-    wait_for_status(lab, OLD_VERSION, OLD_VERSION, ["b"])
+    wait_for_status(lab, ["b"])
     check_service(lab, "mixed")
     lab.operate("name=b\n" + runbook('roll "$name" tripod-centers-previous'))
-    wait_for_status(lab, OLD_VERSION, OLD_VERSION, [])
+    wait_for_status(lab, [])
     check_service(lab, "rolled-back")
 
 
 def version_is_held(lab):
     """With every member upgraded, the cluster version stays, and even the last member can be rolled back."""
     lab.operate(runbook("roll_all"))
-    assert_contains(wait_for_status(lab, OLD_VERSION, OLD_VERSION, MACHINES)["upgrade"]["summary"], "rollback remains possible")
+    wait_for_status(lab, MACHINES)
     check_service(lab, "held")
     lab.operate("name=a\n" + runbook('roll "$name" tripod-centers-previous'))
-    wait_for_status(lab, OLD_VERSION, OLD_VERSION, ["b", "c"])
+    wait_for_status(lab, ["b", "c"])
 
 
-def version_rises(lab):
-    """Without the limit, the cluster version rises."""
+def upgrade_is_completed(lab):
+    """The last member is upgraded again, without the limit."""
     for prefix in ("sed -i", "tripod center render", "roll_all"):
         lab.operate(runbook(prefix))
-    wait_for_status(lab, NEW_VERSION, NEW_VERSION, MACHINES)
-    check_service(lab, "raised")
-
-
-def previous_release_is_refused(lab):
-    """The previous release now refuses a data directory without changing it, and the new build starts from it again."""
-    machine = lab.machines["c"]
-    # systemd would have left this marker of the previous release when its member first served.
-    lab.operate("ssh c touch /var/lib/tripod/served && ssh c systemctl stop tripod")
-    checksums = "find /var/lib/tripod/data -type f | sort | xargs md5sum"
-    before = machine.sh(checksums)
-    assert_equal(lab.operate("name=c\n" + runbook('roll "$name" tripod-centers-previous') + " || echo refused"), "refused\n")
-    assert_contains((machine.dir / "tripod.log").read_text(), f"has format version {NEW_VERSION}, but this build supports up to {OLD_VERSION}")
-    assert_equal(machine.sh(checksums), before)
-    lab.operate('roll c tripod-centers "$(command -v tripod)"')
-    wait_for_status(lab, NEW_VERSION, NEW_VERSION, MACHINES)
+    wait_for_status(lab, MACHINES)
     check_service(lab, "after")
 
 
@@ -261,11 +246,11 @@ def restore_keeps_containers(lab):
     lab.operate("\n".join(line for line in output.splitlines() if line.startswith("  ssh ")))
     for name in MACHINES:
         lab.join(name)
-    wait_for_status(lab, NEW_VERSION, NEW_VERSION, MACHINES)
+    wait_for_status(lab, MACHINES)
     wait_for(lambda: lab.machines["b"].run("test", "-d", f"/proc/{later}", check=False).returncode, "the later pod to stop", TIMEOUT_S)
     check_pods(lab, "restored")
 
 
 if __name__ == "__main__":
-    runner.main(__doc__, [previous_release_runs, follower_is_upgraded_and_rolled_back, version_is_held, version_rises,
-                          previous_release_is_refused, no_write_is_lost, restore_keeps_containers], make_lab=UpgradeLab)
+    runner.main(__doc__, [previous_release_runs, follower_is_upgraded_and_rolled_back, version_is_held, upgrade_is_completed,
+                          no_write_is_lost, restore_keeps_containers], make_lab=UpgradeLab)

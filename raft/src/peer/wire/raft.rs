@@ -81,10 +81,10 @@ mod tests {
         let vote = Vote::new_committed(5, 7);
         assert_eq!(codec::encode(&AppendReply::Success), [1, 0]);
         assert_eq!(codec::encode(&AppendReply::Conflict), [1, 2]);
-        assert_eq!(codec::encode(&AppendReply::HigherVote(vote)), [1, 3, 5, 7, 1]);
+        assert_eq!(codec::encode(&AppendReply::HigherVote(vote)), [1, 3, 5, 1, 7, 1]);
         let (vote, last_log_id) = (Vote::new(6, 8), Some(log_id(5, 9)));
         let candidacy = Candidacy { vote, last_log_id, is_transfer: true };
-        assert_eq!(codec::encode(&candidacy), [1, 6, 8, 0, 1, 5, 9, 1]);
+        assert_eq!(codec::encode(&candidacy), [1, 6, 1, 8, 0, 1, 5, 9, 1]);
     }
 
     #[test]

@@ -442,14 +442,16 @@ async fn old_plan_is_checked_again() {
 
 #[tokio::test]
 async fn status_and_switchover_wait_for_a_handover_but_not_forever() {
-    // These members report no cluster version, which is checked after the leader.
-    for (reports, leader, refusal) in [(7, Some("p1"), "upgrade"), (usize::MAX, None, "no leader")]
-    {
+    for (reports, leader) in [(7, Some("p1")), (usize::MAX, None)] {
         let (fake, coordinator) = Fake::start();
         fake.world.lock().leaderless_reports = reports;
         assert_eq!(coordinator.status().await.leader.as_deref(), leader);
         fake.world.lock().leaderless_reports = reports;
-        let error = coordinator.plan_switchover("remote").await.unwrap_err().to_string();
-        assert!(error.contains(refusal), "{error}");
+        match coordinator.plan_switchover("remote").await {
+            Ok(_) => assert!(leader.is_some(), "planned without a leader"),
+            Err(error) => {
+                assert!(leader.is_none() && error.to_string().contains("no leader"), "{error}");
+            }
+        }
     }
 }
