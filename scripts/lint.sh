@@ -11,7 +11,7 @@ done
 step cargo fmt --all --check
 
 # The Python files that this commit has are exempt, also after a move.
-added=$(git diff --name-only --find-renames --diff-filter=A 7fea23ad -- '*.py'; git ls-files --others --exclude-standard '*.py')
+added=$(git diff --name-only --find-renames --diff-filter=A 7fea23ad -- '*.py' && git ls-files --others --exclude-standard '*.py')
 mapfile -t python <<<"$added"
 mapfile -t typed < <(grep -v '^tests/' <<<"$added")
 venv=target/tools/python-lints

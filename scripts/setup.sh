@@ -10,6 +10,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 tools=target/tools
 tier=${1:-all}
+[[ $tier =~ ^(all|lint|simulate|compat|system)$ ]] || { echo "setup: no tier $tier; choose lint, simulate, compat or system" >&2; exit 2; }
 started=$SECONDS
 
 log() { echo "setup [$((SECONDS - started)) s]: $*"; }

@@ -22,6 +22,10 @@ quick() {
   local sample sampled=(--test api --test cluster --test seeds) listed
   local run=(timeout --foreground --verbose 30m cargo test "${workspace[@]}" --no-fail-fast)
   mapfile -t sample < <(grep '^[a-z]' tests/quick.txt)
+  if [ "$(uname -m)" != x86_64 ]; then
+    echo "verify: the simulator exists only for x86-64, so the sample has no seeds"
+    mapfile -t sample < <(grep '^[a-z].*::' tests/quick.txt)
+  fi
   step cargo build "${workspace[@]}" --examples --tests
   listed=$(cargo test --quiet "${workspace[@]}" "${sampled[@]}" -- --list)
   for name in "${sample[@]}"; do

@@ -474,7 +474,7 @@ impl Worker {
         }
         tracing::warn!(to, "store is stalled on disk I/O; transferring leadership");
         // A target that is not caught up declines, and the transfer is retried later.
-        let _ = self.raft.trigger().transfer_leader(to).await;
+        let _ = self.start_transfer(to).await;
     }
 
     /// Leaves the joint configuration, if a failed leader left one behind.

@@ -35,7 +35,7 @@ macro_rules! owner_only {
             $prefix,
             "etcdserver: permission denied: in the development cluster, only its owner may read \
              Kubernetes secrets, write under /registry/, take snapshots, or change members, users \
-             and quotas; connect with https and the certificate in its data directory: \
+             and quotas; connect with https and the certificate in its data directory, by default: \
              --cacert=tripod-data/dev-certs/ca.crt --cert=tripod-data/dev-certs/root.crt \
              --key=tripod-data/dev-certs/root.key"
         )

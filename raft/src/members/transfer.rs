@@ -64,9 +64,9 @@ impl Worker {
             confirmations = if is_ready { confirmations + 1 } else { 0 };
         }
         let guard = self.sole_voter.begin_change();
-        let result = self.raft.trigger().transfer_leader(to).await;
+        let result = self.start_transfer(to).await;
         drop(guard);
-        result.map_err(|_| MemberError::Stopped)?;
+        result?;
         let mut metrics = self.raft.server_metrics();
         let transferred = async {
             while metrics.borrow_watched().current_leader != Some(to) {
@@ -79,6 +79,20 @@ impl Worker {
             Ok(()) => Ok(()),
             Err(_) => Err(MemberError::TransferTimeout),
         }
+    }
+
+    /// Asks `to` to take over.
+    ///
+    /// openraft lets the old leader campaign if that takes about half an election timeout. With the
+    /// longest log it could win, although it is the one to replace, so the others go first.
+    pub(super) async fn start_transfer(&self, to: NodeId) -> Result<(), MemberError> {
+        let (raft, limit) = (self.raft.clone(), 2 * self.limits.election_timeout);
+        raft.runtime_config().elect(false);
+        tokio::spawn(async move {
+            let _ = raft.wait(Some(limit)).metrics(|it| !it.state.is_leader(), "a successor").await;
+            raft.runtime_config().elect(true);
+        });
+        self.raft.trigger().transfer_leader(to).await.map_err(|_| MemberError::Stopped)
     }
 
     /// Returns whether no local proposals are in flight and the target has the entire log.
