@@ -114,7 +114,7 @@ async fn check_listings_omit_only_secrets(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The owner saves a snapshot without flags, and whoever lacks the certificate is told about it.
+/// The owner saves a snapshot without flags, and a client without the certificate gets its path.
 fn check_snapshots(dir: &Path) -> Result<()> {
     for command in [&["snapshot", "save", "a.db"][..], &["ctl", "snapshot", "save", "a.db"]] {
         run(&mut tripod(dir, command))?;
