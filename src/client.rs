@@ -27,6 +27,7 @@ mod quota;
 mod range_stream;
 mod rejections;
 mod reserved;
+mod room;
 pub(crate) mod snapshot;
 mod thread;
 mod txn;
@@ -163,8 +164,9 @@ pub struct Client {
     encryption: Arc<Encryption>,
     /// Restrictions in addition to those of `caller`.
     policy: AccessPolicy,
-    /// Whether this is the member's internal client, which also works on a learner.
-    is_internal: bool,
+    /// Whether a learner forwards requests to the leader, instead of rejecting them as in etcd.
+    forwards_as_learner: bool,
+    room: Arc<room::Room>,
     snapshots: snapshot::Slots,
     metrics: metrics::ClientMetrics,
     /// Shared by all clients of a member.
@@ -207,7 +209,8 @@ impl Client {
             certificates: Inventory::default(),
             encryption: Arc::default(),
             policy: AccessPolicy::Open,
-            is_internal: false,
+            forwards_as_learner: false,
+            room: Arc::default(),
             snapshots,
             metrics,
             response_budget,
@@ -235,7 +238,7 @@ impl Client {
             leases_max: usize::MAX,
             ..self.limits
         };
-        Self { is_internal: true, limits, ..self.clone() }
+        Self { forwards_as_learner: true, limits, ..self.clone() }
     }
 
     /// Returns this member's client statistics, summed over all threads.
@@ -509,7 +512,17 @@ impl Client {
     }
 
     fn check_not_learner(&self) -> Result<(), Error> {
-        if self.node.is_learner() && !self.is_internal { Err(Error::Learner) } else { Ok(()) }
+        if self.rejects_as_learner() { Err(Error::Learner) } else { Ok(()) }
+    }
+
+    /// Returns whether this member serves only what a learner of etcd does.
+    pub(crate) fn rejects_as_learner(&self) -> bool {
+        !self.forwards_as_learner && self.node.is_learner()
+    }
+
+    /// Sets whether this member serves all requests while it is a learner.
+    pub(crate) fn forwarding_as_learner(self, forwards_as_learner: bool) -> Self {
+        Self { forwards_as_learner, ..self }
     }
 
     fn check_running(&self) -> Result<(), Error> {

@@ -23,6 +23,8 @@ mod compaction;
 pub mod discovery;
 #[doc(hidden)]
 pub mod duration;
+#[doc(hidden)]
+pub mod input;
 mod log;
 pub(crate) mod member_id;
 pub(crate) mod memory;
@@ -62,7 +64,10 @@ use tripod_storage::{
 pub use url::{Scheme, URLS_MAX, Url, UrlError, Urls};
 pub use validate::ConfigError;
 
-use crate::durability::{Durability, WhenSiteLost};
+use crate::{
+    durability::{Durability, WhenSiteLost},
+    role::ClientRole,
+};
 
 /// Default member name.
 pub const DEFAULT_NAME: &str = "default";
@@ -141,9 +146,11 @@ pub struct Config {
     pub snapshot_catch_up_entries: u64,
     /// Time between leader heartbeats, in milliseconds.
     #[serde(rename = "heartbeat-interval")]
+    #[serde(deserialize_with = "input::time::<1, _, _>")]
     pub heartbeat_interval_ms: u64,
     /// Time without a heartbeat before a follower campaigns, in milliseconds.
     #[serde(rename = "election-timeout")]
+    #[serde(deserialize_with = "input::time::<1, _, _>")]
     pub election_timeout_ms: u64,
     /// URLs to listen on for peer traffic.
     pub listen_peer_urls: Urls,
@@ -156,16 +163,19 @@ pub struct Config {
     pub listen_metrics_urls: Urls,
     /// Storage size in bytes above which writes are rejected. Zero selects [`DEFAULT_QUOTA_BYTES`],
     /// and a negative value disables the quota.
+    #[serde(deserialize_with = "input::size")]
     pub quota_backend_bytes: i64,
     /// Maximum number of operations in a transaction.
     pub max_txn_ops: u32,
     /// Maximum size of a client request.
+    #[serde(deserialize_with = "input::size")]
     pub max_request_bytes: u32,
     /// Maximum number of keys that a request deletes or a lease holds, or 0 for no limit. A delete
     /// pauses all writes while it is applied.
     pub max_delete_keys: u32,
     /// The memory that this process may use, or 0 for that of its cgroup or machine. It sizes the
     /// store's buffers, and the Kubernetes API refuses work before it is reached.
+    #[serde(deserialize_with = "input::size")]
     pub memory_limit_bytes: u64,
     /// Maximum number of concurrent HTTP/2 streams per client connection.
     pub max_concurrent_streams: u32,
@@ -197,8 +207,10 @@ pub struct Config {
     /// Every member of a multi-center deployment. Enables fencing, promotion and failback.
     pub center_members: Vec<CenterMember>,
     /// Durability of writes that do not specify one.
+    #[serde(deserialize_with = "input::word")]
     pub default_durability: Durability,
     /// How site-durable writes behave while the other site is unavailable.
+    #[serde(deserialize_with = "input::word")]
     pub when_site_lost: WhenSiteLost,
     /// Settings of the Kubernetes API and control plane.
     pub orchestrator: Orchestrator,
@@ -225,17 +237,23 @@ pub struct Config {
     #[serde(skip)]
     pub dns_resolver: Option<SocketAddr>,
     /// Whether to bootstrap a cluster or join one.
+    #[serde(deserialize_with = "input::word")]
     pub initial_cluster_state: ClusterState,
     /// Whether this member, when it has no data, joins the members of `initial_cluster` by itself,
     /// and whether it lets others do so as the leader.
     pub auto_join: bool,
-    /// Mixed into cluster and member IDs, to distinguish clusters with the same URLs.
+    /// Founds a cluster without an answer from every initial member. One that is down may have the only
+    /// copy of the data.
+    pub allow_partial_bootstrap: bool,
+    /// Mixed into cluster and member IDs, to distinguish clusters with the same URLs. With `auto_join`,
+    /// a member with another token is not admitted.
     pub initial_cluster_token: String,
     /// Reject membership changes that would cause a loss of quorum.
     pub strict_reconfig_check: bool,
     /// Run Raft's pre-vote phase before incrementing the term.
     pub pre_vote: bool,
     /// How `auto_compaction_retention` is interpreted.
+    #[serde(deserialize_with = "input::word")]
     pub auto_compaction_mode: CompactionMode,
     /// History retained by automatic compaction. "0" disables it, as does `None` unless the member
     /// serves the Kubernetes API. See [`Config::auto_compaction`].
@@ -255,6 +273,9 @@ pub struct Config {
     /// Restrict each client to the role in its certificate's Organization, and the peer port to
     /// member certificates. See [`ClientRole`](crate::admin::ClientRole).
     pub client_cert_roles: bool,
+    /// With `client_cert_roles`, the role of a client whose certificate names none.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "input::word")]
+    pub client_cert_default_role: Option<ClientRole>,
     /// Lifetime of generated certificates, in years.
     #[serde(rename = "self-signed-cert-validity")]
     pub self_signed_cert_validity_years: u32,
@@ -267,7 +288,7 @@ pub struct Config {
     pub tls_min_version: TlsVersion,
     /// Maximum TLS version, or `None` for the latest supported.
     pub tls_max_version: Option<TlsVersion>,
-    /// Allowed CORS origins; `*` allows any.
+    /// The origins of the web pages that may use the client port; `*` allows any.
     #[serde(with = "comma_list")]
     pub cors: Vec<String>,
     /// Allowed `Host` values for plaintext HTTP requests; `*` allows any.
@@ -282,6 +303,7 @@ pub struct Config {
     pub bcrypt_cost: u32,
     /// Lifetime of a simple token after its last use, in seconds.
     #[serde(rename = "auth-token-ttl")]
+    #[serde(deserialize_with = "input::time::<1000, _, _>")]
     pub auth_token_ttl_s: u64,
     /// Whether to enable authentication before serving. A missing user `root` is created without
     /// a password.
@@ -289,6 +311,7 @@ pub struct Config {
 
     // ---- monitoring
     /// Level of detail of exported metrics.
+    #[serde(deserialize_with = "input::word")]
     pub metrics: MetricsLevel,
     /// Serve process diagnostics at `/debug/pprof/`.
     pub enable_pprof: bool,
@@ -301,8 +324,10 @@ pub struct Config {
 
     // ---- logging
     /// Minimum log level.
+    #[serde(deserialize_with = "input::word")]
     pub log_level: LogLevel,
     /// Log format.
+    #[serde(deserialize_with = "input::word")]
     pub log_format: LogFormat,
     /// Log destinations.
     pub log_outputs: LogOutputs,
@@ -405,6 +430,7 @@ impl Default for Config {
             dns_resolver: None,
             initial_cluster_state: ClusterState::New,
             auto_join: false,
+            allow_partial_bootstrap: false,
             initial_cluster_token: "etcd-cluster".to_owned(),
             strict_reconfig_check: true,
             pre_vote: true,
@@ -416,12 +442,13 @@ impl Default for Config {
             client_transport_security: TlsFiles::default(),
             peer_transport_security: TlsFiles::default(),
             client_cert_roles: false,
+            client_cert_default_role: None,
             self_signed_cert_validity_years: 1,
             self_signed_cert_lifetime: Duration::ZERO,
             cipher_suites: Vec::new(),
             tls_min_version: TlsVersion::Tls12,
             tls_max_version: None,
-            cors: vec!["*".to_owned()],
+            cors: Vec::new(),
             host_whitelist: vec!["*".to_owned()],
             auth_token: "simple".to_owned(),
             bcrypt_cost: 10,
@@ -438,7 +465,7 @@ impl Default for Config {
             watch_progress_notify_interval: Duration::ZERO,
             compaction_batch_limit: 0,
             compaction_sleep_interval: Duration::ZERO,
-            corrupt_check_time: Duration::ZERO,
+            corrupt_check_time: Duration::from_secs(3600),
             compact_hash_check_time: Duration::from_secs(60),
             initial_corrupt_check: false,
             compact_hash_check: false,
@@ -565,10 +592,7 @@ mod comma_list {
         deserializer: D,
     ) -> Result<Vec<String>, D::Error> {
         let text = String::deserialize(deserializer)?;
-        let items: Vec<String> =
-            text.split(',').map(str::trim).filter(|s| !s.is_empty()).map(str::to_owned).collect();
-        // An empty list is equivalent to `*`.
-        Ok(if items.is_empty() { vec!["*".to_owned()] } else { items })
+        Ok(text.split(',').map(str::trim).filter(|s| !s.is_empty()).map(str::to_owned).collect())
     }
 
     pub(super) fn serialize<S: Serializer>(

@@ -91,6 +91,8 @@ pub mod server;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod table;
+#[doc(hidden)]
+pub mod text;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod undo;

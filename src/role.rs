@@ -6,7 +6,11 @@
 use std::fmt;
 
 /// What the holder of a certificate may do on the client port, in ascending order of privilege.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
+)]
+#[cfg_attr(feature = "centers", derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
 pub enum ClientRole {
     /// Reads status, the member list and alarms. The only role that the peer port accepts.
     Member,

@@ -20,6 +20,7 @@ mod enable_auth;
 mod encryption;
 mod enroll;
 mod error;
+mod founding;
 mod guard;
 mod health;
 mod housekeeping;
@@ -39,6 +40,7 @@ mod security;
 mod startup;
 mod store;
 mod supervisor;
+mod unchecked;
 
 use std::{net::SocketAddr, pin::pin, rc::Rc, sync::Arc, time::Duration};
 
@@ -65,7 +67,7 @@ use crate::{
     client::{AccessPolicy, Client, v2::V2Service},
     config::Config,
     etcd::{
-        gateway::{Gateway, GatewayConfig},
+        gateway::{BrowserAccess, Gateway, GatewayConfig},
         grpc,
         grpc::Rpc,
         v2::V2,
@@ -206,7 +208,7 @@ impl Member {
         config.auto_compaction()?;
         config.backup.validate().map_err(crate::config::ConfigError::Backup)?;
         #[cfg(feature = "kubernetes")]
-        encryption::check_config(&config)?;
+        encryption::check_config(&config, &dependencies.join)?;
         check_format_version(&config)?;
         let certificates = match &recovery {
             Some(recovery) => recovery.certificates.clone(),
@@ -422,6 +424,7 @@ impl Member {
         publish(self, config).await?;
         // A new single-member cluster then accepts every command from its first request.
         cluster_version::try_raise(&self.node).await;
+        restore::open(self).await?;
         // Clients send any request to a ready member, so wait until a pending voter is promoted.
         self.node.wait_joined().await;
         enable_auth::if_configured(&self.client, config).await;
@@ -440,13 +443,12 @@ impl Member {
         recovery: Option<Arc<supervisor::Recovery>>,
     ) -> Result<Self, StartError> {
         let Some(frontend) = frontend else { return Ok(self) };
-        let serves_kubernetes = !config.orchestrator.listen.is_empty();
         let base = self.client.with_policy(AccessPolicy::from_config(config));
         let enforces_roles = config.client_cert_roles;
         let progress_interval = config.watch_progress_notify_interval;
         let request_bytes = config.max_request_bytes as usize;
         let v2 = config.enable_v2.then(|| Arc::clone(&self.v2));
-        let (cors, hosts) = (config.cors.clone(), config.host_whitelist.clone());
+        let access = BrowserAccess::from_config(config);
         let diagnostics = observe::Diagnostics {
             recovery: recovery.clone(),
             reads: Default::default(),
@@ -469,11 +471,8 @@ impl Member {
             let services = Rc::new(services.with_audit(source.audit_log.clone()));
             let gateway = GatewayConfig {
                 max_request_bytes: request_bytes,
-                cors: cors.clone(),
-                host_whitelist: hosts.clone(),
                 grpc_gateway,
                 ui,
-                backs_kubernetes: serves_kubernetes,
                 enforces_roles,
                 ..GatewayConfig::default()
             };
@@ -485,7 +484,8 @@ impl Member {
                 Some(recovery) => supervisor::with_recovery_api(recovery, Rc::new(http)),
                 None => Rc::new(http),
             };
-            Handlers { services, http: audit::with_audit(&source.audit_log, http), connections }
+            let http = audit::with_audit(&source.audit_log, access.guard(http));
+            Handlers { services, http, connections }
         });
         // A slow disk blocks the consensus thread, and the recovery API must be able to report it.
         let handle = match has_recovery_api {

@@ -34,8 +34,8 @@ pub struct Config {
     /// URLs on the hosts of all intended members. While this member has no leader, its membership
     /// may be outdated, so it admits an unknown peer whose certificate is valid for one of them.
     pub expected_urls: Vec<String>,
-    /// Whether the leader grants a [`JoinRequest`](crate::JoinRequest).
-    pub accepts_joins: bool,
+    /// If set, the leader grants a [`JoinRequest`](crate::JoinRequest) that comes with this token.
+    pub join_token: Option<u64>,
     /// Until a joining member has a membership, it admits only the certificates of these URLs' hosts,
     /// or any if there are none.
     pub join_urls: Vec<String>,
@@ -119,7 +119,7 @@ impl Config {
             wal_dir: None,
             peer_urls: Vec::new(),
             expected_urls: Vec::new(),
-            accepts_joins: false,
+            join_token: None,
             join_urls: Vec::new(),
             heartbeat_interval_ms: 100,
             election_timeout_ms: 1_000,

@@ -136,6 +136,7 @@ pub(crate) fn start(
     let platform = &*config.platform;
     let flusher =
         Flusher::start(state.clone(), engine.clone(), settings, durable, fatal.clone(), platform)?;
+    flusher.set_watermark(log.watermark_file());
     let queues = Arc::new(Queues::new(config.request_bytes_max).with_versions(versions.clone()));
     let shared = Arc::new(SharedState::new(config.node_id, config.platform.random(), queues));
     let store = StateStore::new(

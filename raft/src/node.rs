@@ -434,6 +434,15 @@ impl RaftNode {
         self.inner.server.handlers.write().insert(kind, handler);
     }
 
+    /// Registers, once, what saves this member's data before a snapshot replaces it that may lack some
+    /// of its committed entries. Until that succeeds, the snapshot is refused.
+    pub fn on_unchecked_snapshot(
+        &self,
+        keep: impl Fn() -> BoxFuture<'static, std::io::Result<()>> + Send + Sync + 'static,
+    ) {
+        let _ = self.inner.server.keep_data.set(Box::new(keep));
+    }
+
     /// Registers the handler for calls of `kind` addressed to this member, leader or not. It runs
     /// on the consensus thread and must not block.
     pub fn on_member_call(

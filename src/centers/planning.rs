@@ -12,6 +12,7 @@
 //! | [`backup`] | what scheduled backups add to those files |
 //! | [`durability`] | the members that acknowledge site-durable writes |
 //! | `outage` | whether the others could carry on while a member is stopped |
+//! | [`pki`] | the certificates that clients have already |
 //! | [`preference`] | leader preference |
 //! | [`promotion`] | the safety rules of site promotion and fencing |
 //! | [`repair`] | the rules by which a member that has lost its data rejoins |
@@ -34,6 +35,8 @@ pub mod lifetime;
 pub mod manifest;
 pub(crate) mod outage;
 #[cfg(feature = "cli")]
+pub mod pki;
+#[cfg(feature = "centers")]
 pub mod plan;
 pub mod preference;
 pub mod promotion;

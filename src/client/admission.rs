@@ -11,6 +11,9 @@ use super::{Client, Error};
 impl Client {
     /// Checks the permissions and limits that keep `command` out of the log, and attaches its caller.
     pub(super) async fn admit(&self, command: &mut Command) -> Result<(), Error> {
+        if self.needs_room(validate::quota_cost_bytes(command)) {
+            Box::pin(self.wait_for_room()).await?;
+        }
         let over_quota = self.is_over_quota(command);
         let is_plain_put = matches!(command, Command::Put(Put { lease: 0, .. }));
         self.attach_caller(command).await?;

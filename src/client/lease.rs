@@ -422,10 +422,7 @@ impl Client {
     /// cannot confirm that it has not been promoted. The lease is then renewed all the same, so its
     /// keys stay, but the holder must not rely on it.
     pub async fn lease_keep_alive(&self, id: LeaseId) -> Result<Option<i64>, Error> {
-        // A switchover makes voters learners, which must not end the leases of their clients.
-        if !self.is_multi_center() {
-            self.check_not_learner()?;
-        }
+        self.check_not_learner()?;
         self.check_permission_synced(&AccessRequest::LeaseRenew(id)).await?;
         let ttl_s = self.leases.renew(id).await?;
         if ttl_s.is_some() {

@@ -74,11 +74,22 @@ const HASH_STEP_CHANGES: u64 = 2_000;
 
 /// Implements [`Client::hash_kv`] without authorization.
 pub(crate) async fn compute_kv_hash(node: &RaftNode, revision: Revision) -> Result<KvHash, Error> {
+    hash_with_bump(node, revision, None).await
+}
+
+pub(super) async fn hash_with_bump(
+    node: &RaftNode,
+    revision: Revision,
+    bump: Option<Revision>,
+) -> Result<KvHash, Error> {
     if node.is_installing_snapshot() {
         return Err(Error::Timeout);
     }
     let snapshots = node.metrics().snapshots_received;
     let mut hasher = node.state().read().begin_hash(revision)?;
+    if let Some(bump) = bump {
+        hasher.include_bump(bump);
+    }
     loop {
         let step = hasher.step(&node.state().read(), HASH_STEP_CHANGES);
         match step {

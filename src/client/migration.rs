@@ -7,7 +7,10 @@ use tripod_storage::{
     migration::{Migration, Part},
 };
 
-use super::{AuthStatus, Client, ClientResult, ENTRY_OVERHEAD_BYTES, Error};
+use super::{
+    AuthStatus, Client, ClientResult, ENTRY_OVERHEAD_BYTES, Error, KvHash,
+    maintenance::hash_with_bump,
+};
 
 /// How far a migration has got, apart from the revision.
 #[derive(Clone, Copy, Debug)]
@@ -36,9 +39,23 @@ impl Client {
         let state = self.node.state().read();
         let auth = AuthStatus { enabled: state.is_auth_enabled(), revision: state.auth_revision() };
         let (migration, compact_revision) = (state.migration(), state.compact_revision());
-        let part_bytes_max = self.limits.max_request_bytes.saturating_sub(ENTRY_OVERHEAD_BYTES);
+        let part_bytes_max = self.part_bytes_max();
         let status = MigrationStatus { migration, compact_revision, auth, part_bytes_max };
         Ok((self.header(state.revision()), status))
+    }
+
+    /// Returns the most data that this member accepts in one [`Part`].
+    pub(crate) fn part_bytes_max(&self) -> usize {
+        self.limits.max_request_bytes.saturating_sub(ENTRY_OVERHEAD_BYTES)
+    }
+
+    /// Returns the hash at `revision` of an etcd that has this history, and the row of a revision `bump`.
+    pub(crate) async fn hash_as_source(
+        &self,
+        revision: Revision,
+        bump: Revision,
+    ) -> Result<KvHash, Error> {
+        hash_with_bump(&self.node, revision, Some(bump).filter(|bump| *bump > 0)).await
     }
 
     /// Fails until the cutover of a migration. A member that lags catches up first.

@@ -25,9 +25,9 @@ pub(crate) enum AccessPolicy {
     /// No restrictions, as in etcd.
     #[default]
     Open,
-    /// Anonymous callers may not write Kubernetes objects or read secrets. See [`reserved`].
+    /// Anonymous callers may not use Kubernetes objects. See [`reserved`].
     ReservedKeys {
-        /// Whether they may still manage members and users.
+        /// Whether they may still manage members and users, and read all but the secrets.
         allows_admin: bool,
         /// Whether this is the development cluster, where a listing omits secrets instead of failing,
         /// and errors name the owner's certificate.
@@ -95,11 +95,20 @@ impl AccessPolicy {
             Self::Open | Self::Role(Some(ClientRole::Operator)) => Ok(()),
             _ if *caller == Caller::System => Ok(()),
             Self::ReservedKeys { .. } if reserved::is_authenticated(caller) => Ok(()),
-            Self::ReservedKeys { .. } => match access {
+            Self::ReservedKeys { allows_admin, is_dev } => match access {
                 AccessRequest::Command(Command::Auth(_) | Command::SetQuota(_)) => {
                     self.check_admin(caller)
                 }
-                _ if reserved::is_restricted(access, lease_has_prefix) => {
+                _ if reserved::is_restricted(
+                    access,
+                    if allows_admin || is_dev {
+                        &reserved::SECRET_PREFIXES
+                    } else {
+                        &[reserved::ROOT]
+                    },
+                    lease_has_prefix,
+                ) =>
+                {
                     Err(self.refusal(Error::Reserved))
                 }
                 _ => Ok(()),

@@ -1,5 +1,5 @@
-//! Protects the orchestrator's keys. Anonymous callers may not write any of them or read those that
-//! hold secrets.
+//! Protects the orchestrator's keys. Anonymous callers may neither write nor read them. The
+//! development cluster and `--allow-anonymous-admin` let them read those that hold no secrets.
 //!
 //! A range that overlaps protected keys is rejected entirely, because silently omitting keys would
 //! corrupt backups and mirrors. Counts and hashes are allowed: a 32-bit hash over objects with
@@ -26,7 +26,7 @@ const CA_KEY: &str = "/registry/tripod.io/authority";
 /// Key that holds the front-proxy CA, whose certificates may speak for any user.
 const FRONT_PROXY_CA_KEY: &str = "/registry/tripod.io/front-proxy-authority";
 /// The prefixes of all secrets.
-const SECRET_PREFIXES: [&str; 3] = [SECRETS, CA_KEY, FRONT_PROXY_CA_KEY];
+pub(super) const SECRET_PREFIXES: [&str; 3] = [SECRETS, CA_KEY, FRONT_PROXY_CA_KEY];
 
 /// Why the development cluster refuses a caller without a certificate, after `prefix`.
 macro_rules! owner_only {
@@ -51,33 +51,35 @@ pub(super) fn is_authenticated(caller: &Caller) -> bool {
     matches!(caller, Caller::System | Caller::User { .. })
 }
 
-/// Returns whether `access` writes a reserved key or reads a secret. `lease_has_prefix` reports
-/// whether a lease has a key with the given prefix.
+/// Returns whether `access` writes a reserved key, or reads one with a `hidden` prefix.
+/// `lease_has_prefix` reports whether a lease has a key with the given prefix.
 pub(super) fn is_restricted(
     access: &AccessRequest<'_>,
+    hidden: &[&str],
     lease_has_prefix: &dyn Fn(LeaseId, &str) -> bool,
 ) -> bool {
     match access {
-        AccessRequest::Command(command) => is_restricted_command(command, lease_has_prefix),
-        AccessRequest::Range(range) => reads_secret(range),
-        AccessRequest::Txn(txn) => is_restricted_txn(txn),
-        AccessRequest::Watch { key, range_end } => is_secret(key, range_end),
-        AccessRequest::LeaseKeys(id) => lease_has_prefix(*id, SECRETS),
+        AccessRequest::Command(command) => is_restricted_command(command, hidden, lease_has_prefix),
+        AccessRequest::Range(range) => reads_hidden(range, hidden),
+        AccessRequest::Txn(txn) => is_restricted_txn(txn, hidden),
+        AccessRequest::Watch { key, range_end } => is_hidden(key, range_end, hidden),
+        AccessRequest::LeaseKeys(id) => hidden.iter().any(|prefix| lease_has_prefix(*id, prefix)),
         _ => false,
     }
 }
 
 fn is_restricted_command(
     command: &Command,
+    hidden: &[&str],
     lease_has_prefix: &dyn Fn(LeaseId, &str) -> bool,
 ) -> bool {
     match command {
         Command::As { command, .. } | Command::InTerm { command, .. } => {
-            is_restricted_command(command, lease_has_prefix)
+            is_restricted_command(command, hidden, lease_has_prefix)
         }
         Command::Put(put) => put.key.starts_with(ROOT.as_bytes()),
         Command::DeleteRange(delete) => deletes_reserved(delete),
-        Command::Txn(txn) => is_restricted_txn(txn),
+        Command::Txn(txn) => is_restricted_txn(txn, hidden),
         Command::LeaseRevoke { id } => lease_has_prefix(*id, ROOT),
         _ => false,
     }
@@ -92,30 +94,30 @@ fn deletes_reserved(delete: &DeleteRange) -> bool {
     is_reserved(&delete.key, &delete.range_end)
 }
 
-fn reads_secret(range: &Range) -> bool {
-    !range.count_only && is_secret(&range.key, &range.range_end)
+fn reads_hidden(range: &Range, hidden: &[&str]) -> bool {
+    !range.count_only && is_hidden(&range.key, &range.range_end, hidden)
 }
 
 /// Recursion is safe because validation limits transaction nesting.
-fn is_restricted_txn(txn: &Txn) -> bool {
-    let compares_secret = |compare: &Compare| is_secret(&compare.key, &compare.range_end);
-    txn.compare.iter().any(compares_secret)
+fn is_restricted_txn(txn: &Txn, hidden: &[&str]) -> bool {
+    let compares_hidden = |compare: &Compare| is_hidden(&compare.key, &compare.range_end, hidden);
+    txn.compare.iter().any(compares_hidden)
         || txn.success.iter().chain(&txn.failure).any(|operation| match operation {
-            TxnOp::Range(range) => reads_secret(range),
+            TxnOp::Range(range) => reads_hidden(range, hidden),
             TxnOp::Put(put) => put.key.starts_with(ROOT.as_bytes()),
             TxnOp::DeleteRange(delete) => deletes_reserved(delete),
-            TxnOp::Txn(nested) => is_restricted_txn(nested),
+            TxnOp::Txn(nested) => is_restricted_txn(nested, hidden),
             TxnOp::Empty => false,
         })
 }
 
 /// Returns whether the value of `key` is a Secret or a private key of the cluster.
 pub(crate) fn is_secret_key(key: &[u8]) -> bool {
-    is_secret(key, &[])
+    is_hidden(key, &[], &SECRET_PREFIXES)
 }
 
-fn is_secret(key: &[u8], range_end: &[u8]) -> bool {
-    SECRET_PREFIXES.iter().any(|prefix| overlaps(key, range_end, prefix.as_bytes()))
+fn is_hidden(key: &[u8], range_end: &[u8], hidden: &[&str]) -> bool {
+    hidden.iter().any(|prefix| overlaps(key, range_end, prefix.as_bytes()))
 }
 
 /// Returns the requests that count the secrets in `range`. There are none if it starts at a secret:
@@ -180,7 +182,9 @@ mod tests {
     }
 
     fn is_denied(access: &AccessRequest<'_>) -> bool {
-        is_restricted(access, &|id, prefix| id == 7 && "/registry/events/a".starts_with(prefix))
+        is_restricted(access, &SECRET_PREFIXES, &|id, prefix| {
+            id == 7 && "/registry/events/a".starts_with(prefix)
+        })
     }
 
     #[test]

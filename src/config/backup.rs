@@ -39,8 +39,10 @@ pub struct Backup {
     #[cfg_attr(feature = "centers", schemars(with = "String"))]
     pub max_age: Duration,
     /// Limit on the rate at which a backup reads and writes. Zero means no limit.
+    #[serde(deserialize_with = "super::input::size")]
     pub bytes_per_second: u64,
     /// Free space that a backup leaves on any disk that it writes to.
+    #[serde(deserialize_with = "super::input::size")]
     pub reserve_bytes: u64,
     /// URL of the S3 service, such as `https://s3.eu-west-1.amazonaws.com`.
     pub s3_endpoint: String,
@@ -114,10 +116,7 @@ impl Backup {
             return require(is_default, "the settings have no effect without a target");
         }
         let interval = duration::format(self.interval);
-        require(
-            self.interval >= INTERVAL_MIN,
-            format!("interval {interval} must be at least 1s; give it a unit, as in 1h"),
-        )?;
+        require(self.interval >= INTERVAL_MIN, format!("interval {interval} must be at least 1s"))?;
         for (key, age) in [("keep-for", self.keep_for), ("max-age", self.max_age)] {
             require(
                 age.is_zero() || age > self.interval,
@@ -185,8 +184,8 @@ mod tests {
             (json!({ "target": "/b", "keep-for": "48h" }), ""),
             (s3("s3://b/a/c/", "https://s3"), ""),
             (json!({ "keep": 3 }), "without a target"),
-            (json!({ "target": "/b", "interval": 3600 }), "give it a unit"),
-            (json!({ "target": "/b", "keep-for": 30 }), "must exceed the interval"),
+            (json!({ "target": "/b", "interval": "10ms" }), "at least 1s"),
+            (json!({ "target": "/b", "keep-for": "30s" }), "must exceed the interval"),
             (json!({ "target": "/b", "name": "../a" }), "name must be"),
             (json!({ "target": "gs://b" }), "a directory or s3://"),
             (s3("/b", "https://s3"), "require an s3:// target"),

@@ -45,36 +45,21 @@ pub enum AutoCompaction {
 
 impl AutoCompaction {
     /// Parses a retention. A bare number means hours in periodic mode and revisions in revision
-    /// mode. As in etcd, a duration in revision mode is taken as its number of nanoseconds. Zero
-    /// disables compaction.
+    /// mode. Zero disables compaction.
     pub(super) fn parse(mode: CompactionMode, text: &str) -> Result<Option<Self>, ConfigError> {
-        let invalid = |reason| ConfigError::CompactionRetention { reason };
-        let retention = match (text.parse::<i64>(), mode) {
-            (Ok(0), _) => return Ok(None),
-            (Ok(number), _) if number < 0 => {
-                return Err(invalid(duration::DurationError::Invalid(text.to_owned())));
+        let number = text.trim().parse::<u64>();
+        let age = match (number, mode) {
+            (Ok(count), CompactionMode::Revision) => {
+                return Ok((count > 0).then_some(Self::Revision(count)));
             }
-            (Ok(number), CompactionMode::Revision) => Self::Revision(number.unsigned_abs()),
-            (Ok(hours), CompactionMode::Periodic) => {
-                let seconds = hours
-                    .unsigned_abs()
-                    .checked_mul(3600)
-                    .ok_or_else(|| invalid(duration::DurationError::Invalid(text.to_owned())))?;
-                Self::Periodic(Duration::from_secs(seconds))
-            }
-            (Err(_), _) => {
-                let retention = duration::parse(text).map_err(invalid)?;
-                match mode {
-                    _ if retention.is_zero() => return Ok(None),
-                    CompactionMode::Periodic => Self::Periodic(retention),
-                    CompactionMode::Revision => {
-                        let ns = u64::try_from(retention.as_nanos()).unwrap_or(u64::MAX);
-                        Self::Revision(ns)
-                    }
-                }
-            }
+            (Ok(hours), CompactionMode::Periodic) => duration::parse(&format!("{hours}h")),
+            (Err(_), _) => duration::parse(text),
         };
-        Ok(Some(retention))
+        match (age.map_err(|reason| ConfigError::CompactionRetention { reason })?, mode) {
+            (Duration::ZERO, _) => Ok(None),
+            (age, CompactionMode::Periodic) => Ok(Some(Self::Periodic(age))),
+            (_, CompactionMode::Revision) => Err(ConfigError::CompactionRevisions(text.to_owned())),
+        }
     }
 }
 
@@ -91,22 +76,16 @@ mod tests {
             (Periodic, "5", Ok(Some(AutoCompaction::Periodic(5 * hour)))),
             (Periodic, "1h", Ok(Some(AutoCompaction::Periodic(hour)))),
             (Periodic, "90s", Ok(Some(AutoCompaction::Periodic(hour / 40)))),
-            (
-                Periodic,
-                "-3",
-                Err("error parsing CompactionRetention: time: invalid duration \"-3\""),
-            ),
+            (Periodic, " 2d", Ok(Some(AutoCompaction::Periodic(48 * hour)))),
+            (Periodic, "-3", Err("invalid duration \"-3\"")),
             (Revision, "1000", Ok(Some(AutoCompaction::Revision(1000)))),
-            (Revision, "1us", Ok(Some(AutoCompaction::Revision(1000)))),
-            (
-                Periodic,
-                "xx",
-                Err("error parsing CompactionRetention: time: invalid duration \"xx\""),
-            ),
+            (Revision, "1h", Err("--auto-compaction-mode=periodic")),
         ];
         for (mode, text, want) in cases {
-            let got = AutoCompaction::parse(mode, text).map_err(|e| e.to_string());
-            assert_eq!(got, want.map_err(str::to_owned), "{mode:?} {text}");
+            match (AutoCompaction::parse(mode, text), want) {
+                (Err(error), Err(want)) => assert!(error.to_string().contains(want), "{error}"),
+                (got, want) => assert_eq!(got.ok(), want.ok(), "{mode:?} {text}"),
+            }
         }
     }
 }

@@ -1,104 +1,23 @@
-//! Go-style durations: `1h30m`, `100ms`, `1.5s`.
-//!
-//! etcd uses this format in flags, environment variables and its YAML file, which also accepts
-//! integer nanoseconds. Source: Go `time.ParseDuration`, <https://pkg.go.dev/time#ParseDuration>.
+//! Durations: `1h30m`, `100ms`, `1.5s`, `30d`. They are written as Go writes them.
 
 use std::{fmt::Write as _, time::Duration};
 
-use serde::{Deserialize, Deserializer, Serializer, de};
+/// The longest duration, as in Go.
+const NANOSECONDS_MAX: u64 = i64::MAX.unsigned_abs();
 
-/// A duration parse error, with Go's message.
+/// A text is not a duration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum DurationError {
-    /// Not a sequence of numbers with units.
-    #[error("time: invalid duration {0:?}")]
-    Invalid(String),
-    /// A number has no unit.
-    #[error("time: missing unit in duration {0:?}")]
-    MissingUnit(String),
-    /// The unit is not recognized.
-    #[error("time: unknown unit {unit:?} in duration {text:?}")]
-    UnknownUnit {
-        /// The unrecognized unit.
-        unit: String,
-        /// The full input.
-        text: String,
-    },
-    /// The duration is negative, which no setting allows.
-    #[error("negative duration {0:?}")]
-    Negative(String),
-}
+#[error("invalid duration {0:?}: write a number and a unit, such as 500ms, 90s, 1h30m or 30d")]
+pub struct DurationError(pub(super) String);
 
-const UNITS_NS: [(&str, u64); 8] = [
-    ("ns", 1),
-    ("us", 1_000),
-    ("\u{b5}s", 1_000),  // micro sign
-    ("\u{3bc}s", 1_000), // Greek letter mu
-    ("ms", 1_000_000),
-    ("s", 1_000_000_000),
-    ("m", 60_000_000_000),
-    ("h", 3_600_000_000_000),
-];
-
-/// Parses a Go duration. `0` needs no unit, components are summed (`1h30m`), and fractions are
-/// allowed.
+/// Parses a duration in either letter case. Only `0` needs no unit, and `m` is a minute.
 ///
 /// # Errors
-/// [`DurationError`], with Go's wording. Values beyond 2^63 ns are invalid, as in Go.
+/// Fails if it is malformed, negative, or over 292 years.
 pub fn parse(text: &str) -> Result<Duration, DurationError> {
-    let invalid = || DurationError::Invalid(text.to_owned());
-    let (negative, mut rest) = match text.as_bytes().first() {
-        Some(b'-') => (true, &text[1..]),
-        Some(b'+') => (false, &text[1..]),
-        _ => (false, text),
-    };
-    if rest == "0" {
-        return Ok(Duration::ZERO);
-    }
-    if rest.is_empty() {
-        return Err(invalid());
-    }
-    let mut total_ns: u64 = 0;
-    while !rest.is_empty() {
-        let number_len = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-        let (number, tail) = rest.split_at(number_len);
-        let unit_len = tail.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(tail.len());
-        let (unit, tail) = tail.split_at(unit_len);
-        let part = parse_part(text, number, unit)?;
-        total_ns = total_ns.checked_add(part).ok_or_else(invalid)?;
-        rest = tail;
-    }
-    if total_ns > i64::MAX.unsigned_abs() {
-        return Err(invalid());
-    }
-    if negative && total_ns != 0 {
-        return Err(DurationError::Negative(text.to_owned()));
-    }
-    Ok(Duration::from_nanos(total_ns))
-}
-
-/// Converts one number and its unit to nanoseconds.
-fn parse_part(text: &str, number: &str, unit: &str) -> Result<u64, DurationError> {
-    let invalid = || DurationError::Invalid(text.to_owned());
-    let (integer, fraction) = number.split_once('.').unwrap_or((number, ""));
-    if (integer.is_empty() && fraction.is_empty()) || fraction.contains('.') {
-        return Err(invalid());
-    }
-    if unit.is_empty() {
-        return Err(DurationError::MissingUnit(text.to_owned()));
-    }
-    let (_, unit_ns) = UNITS_NS.iter().find(|(name, _)| *name == unit).ok_or_else(|| {
-        DurationError::UnknownUnit { unit: unit.to_owned(), text: text.to_owned() }
-    })?;
-    let integer: u64 =
-        if integer.is_empty() { 0 } else { integer.parse().map_err(|_| invalid())? };
-    let mut total = integer.checked_mul(*unit_ns).ok_or_else(invalid)?;
-    let mut scale = *unit_ns;
-    for digit in fraction.bytes() {
-        scale /= 10;
-        total = total.checked_add(u64::from(digit - b'0') * scale).ok_or_else(invalid)?;
-    }
-    Ok(total)
+    let duration = humantime::parse_duration(&text.trim().to_ascii_lowercase()).ok();
+    let duration = duration.filter(|it| *it <= Duration::from_nanos(NANOSECONDS_MAX));
+    duration.ok_or_else(|| DurationError(text.to_owned()))
 }
 
 /// Formats a duration like Go: `1h30m0s`, `2.5s`, `100ms`, `0s`.
@@ -135,23 +54,22 @@ pub fn format(duration: Duration) -> String {
     }
 }
 
-/// Serde adapter that accepts a Go duration string or integer nanoseconds, like etcd's YAML file.
+/// Serde adapter that accepts a duration, or nanoseconds as in etcd's YAML file.
 pub(super) mod serde_go {
-    use super::{Deserialize, Deserializer, Duration, Serializer, de};
+    use serde::{Deserializer, Serializer, de::Error as _};
 
-    #[derive(Deserialize)]
-    #[serde(untagged)]
-    enum Repr {
-        Nanoseconds(u64),
-        Text(String),
-    }
+    use super::{super::input, Duration};
+
+    /// Whoever writes a smaller number means another unit.
+    const NANOSECONDS_MIN: u64 = 1_000_000;
 
     pub(in super::super) fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Duration, D::Error> {
-        match Repr::deserialize(deserializer)? {
-            Repr::Nanoseconds(ns) => Ok(Duration::from_nanos(ns)),
-            Repr::Text(text) => super::parse(&text).map_err(de::Error::custom),
+        let text = input::scalar(deserializer)?;
+        match text.parse() {
+            Ok(ns @ NANOSECONDS_MIN..) => Ok(Duration::from_nanos(ns)),
+            _ => super::parse(&text).map_err(D::Error::custom),
         }
     }
 
@@ -176,7 +94,7 @@ mod tests {
             ("1.5s", 1_500_000_000, "1.5s"),
             ("10us", 10_000, "10\u{b5}s"),
             ("\u{b5}s", 0, ""),
-            (".5m", 30_000_000_000, "30s"),
+            (" 30D ", 2_592_000_000_000_000, "720h0m0s"),
             ("2h", 7_200_000_000_000, "2h0m0s"),
             ("72h3m0.5s", 259_380_500_000_000, "72h3m0.5s"),
             ("7ns", 7, "7ns"),
@@ -192,18 +110,9 @@ mod tests {
     }
 
     #[test]
-    fn parse_errors_match_go() {
-        let cases = [
-            ("", "time: invalid duration \"\""),
-            ("xx", "time: invalid duration \"xx\""),
-            ("5", "time: missing unit in duration \"5\""),
-            ("5y", "time: unknown unit \"y\" in duration \"5y\""),
-            ("1.2.3s", "time: invalid duration \"1.2.3s\""),
-            ("99999999999h", "time: invalid duration \"99999999999h\""),
-            ("-5s", "negative duration \"-5s\""),
-        ];
-        for (text, want) in cases {
-            assert_eq!(parse(text).unwrap_err().to_string(), want, "{text}");
+    fn rejects_what_is_no_duration() {
+        for text in ["", "xx", "5", "5x", "1.2.3s", "1,5s", "99999999999h", "-5s"] {
+            assert_eq!(parse(text), Err(DurationError(text.to_owned())));
         }
     }
 }

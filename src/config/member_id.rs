@@ -47,6 +47,12 @@ pub(crate) fn restored_cluster_id(member_ids: &[u64], fingerprint: &[u8]) -> u64
     first_eight_bytes(hash)
 }
 
+/// Returns the form in which members compare their cluster tokens.
+#[must_use]
+pub(crate) fn token_digest(cluster_token: &str) -> u64 {
+    member_id::<&str>(&[], cluster_token)
+}
+
 fn member_id<S: AsRef<str>>(peer_urls: &[S], suffix: &str) -> u64 {
     let mut sorted: Vec<&str> = peer_urls.iter().map(AsRef::as_ref).collect();
     sorted.sort_unstable();

@@ -35,13 +35,15 @@ fn system_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let machine = total.and_then(|kib| kib.trim().parse::<u64>().ok()).map(|kib| kib << 10);
     let cgroups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
     let limits = cgroups.lines().filter_map(|line| {
-        let (root, file, path) = match line.split_once(':')?.1.split_once(':')? {
-            ("", path) => ("/sys/fs/cgroup", "memory.max", path),
-            ("memory", path) => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", path),
+        let (root, files, path): (_, &[&str], _) = match line.split_once(':')?.1.split_once(':')? {
+            ("", path) => ("/sys/fs/cgroup", &["memory.max", "memory.high"], path),
+            ("memory", path) => ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"], path),
             _ => return None,
         };
-        let limit = |dir| read(&Path::new(root).join(dir).join(file))?.trim().parse().ok();
-        Path::new(path.trim_start_matches('/')).ancestors().filter_map(limit).min()
+        let dirs = Path::new(path.trim_start_matches('/')).ancestors();
+        let paths =
+            dirs.flat_map(|dir| files.iter().map(move |file| Path::new(root).join(dir).join(file)));
+        paths.filter_map(|path| read(&path)?.trim().parse().ok()).min()
     });
     limits.chain(machine).min()
 }
@@ -58,12 +60,14 @@ mod tests {
                 ("/proc/self/cgroup", cgroups),
                 ("/sys/fs/cgroup/a/b/memory.max", "max\n"),
                 ("/sys/fs/cgroup/a/memory.max", "4000\n"),
+                ("/sys/fs/cgroup/a/c/memory.high", "2000\n"),
                 ("/sys/fs/cgroup/large/memory.max", "9000\n"),
                 ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "3000\n"),
             ];
             system_limit(|path| Some(files.iter().find(|it| Path::new(it.0) == path)?.1.to_owned()))
         };
         assert_eq!(limit("0::/a/b\n"), Some(4000));
+        assert_eq!(limit("0::/a/c\n"), Some(2000));
         assert_eq!(limit("0::/large\n"), Some(8192));
         assert_eq!(limit("5:cpu:/a\n4:memory:/docker/1\n0::/\n"), Some(3000));
         assert_eq!(system_limit(|_| None), None);

@@ -28,9 +28,11 @@ pub struct Orchestrator {
     pub sim_nodes: u32,
     /// Pod Security level of namespaces without an `enforce` label, other than `kube-system`:
     /// `privileged`, `baseline` or `restricted`.
+    #[serde(deserialize_with = "super::input::word")]
     pub pod_security_level: String,
     /// Storage limit of each namespace in bytes. Zero derives it from the number of nodes, and a
     /// negative value disables it.
+    #[serde(deserialize_with = "super::input::size")]
     pub namespace_storage_bytes: i64,
     /// Lifetime of the serving, admin, front-proxy and node certificates, which are renewed halfway.
     /// It also limits the certificates of other signing requests.
@@ -42,12 +44,15 @@ pub struct Orchestrator {
     pub default_storage_class: bool,
     /// Serves the built-in `metrics.k8s.io` API.
     pub enable_metrics_api: bool,
-    /// Lets unauthenticated etcd clients manage members and users, through which they can read
+    /// Lets unauthenticated etcd clients read objects other than Secrets, and manage members and users, through which they can read
     /// all Secrets.
     pub allow_anonymous_admin: bool,
-    /// The file with the keys that encrypt Secrets and the cluster's private keys at rest, or empty.
-    /// It must be outside the data directory, and is reloaded when it changes.
+    /// The file with the keys that encrypt Secrets and the cluster's private keys at rest. It must be
+    /// outside the data directory, and is reloaded when it changes. Without it, a single member that
+    /// takes no backups generates `encryption.keys` in its data directory, and any other does not start.
     pub encryption_key_file: PathBuf,
+    /// If false, a member without `encryption_key_file` stores Secrets in plaintext.
+    pub encryption: bool,
     /// Marks the development cluster. It has three simulated nodes, one per center, until a real node
     /// joins, and it lists keys without the secrets for clients that may not read those.
     #[serde(skip)]
@@ -62,7 +67,7 @@ impl Default for Orchestrator {
             service_network: "10.96.0.0/16".to_owned(),
             load_balancer_pools: Vec::new(),
             sim_nodes: 0,
-            pod_security_level: "privileged".to_owned(),
+            pod_security_level: "baseline".to_owned(),
             namespace_storage_bytes: 0,
             certificate_lifetime: YEAR,
             safe_mode: false,
@@ -70,6 +75,7 @@ impl Default for Orchestrator {
             enable_metrics_api: true,
             allow_anonymous_admin: false,
             encryption_key_file: PathBuf::new(),
+            encryption: true,
             is_demo: false,
         }
     }

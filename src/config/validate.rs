@@ -17,6 +17,9 @@ const HEARTBEATS_PER_ELECTION_MIN: u64 = 5;
 const SELF_SIGNED_LIFETIME_MIN_S: u64 = 6;
 /// Maximum validity of a self-signed certificate.
 const SELF_SIGNED_YEARS_MAX: u32 = 1_000;
+/// Whoever writes a smaller size means another unit.
+const QUOTA_BYTES_MIN: i64 = 32 << 10;
+const REQUEST_BYTES_MIN: i64 = 256;
 /// Range of bcrypt's work factor.
 const BCRYPT_COST: std::ops::RangeInclusive<u32> = 4..=31;
 
@@ -57,6 +60,13 @@ pub enum ConfigError {
     ElectionTooLong(u64),
     #[error("error parsing CompactionRetention: {reason}")]
     CompactionRetention { reason: duration::DurationError },
+    #[error(
+        "--auto-compaction-retention {0:?} is not a number of revisions; write one, or set \
+         --auto-compaction-mode=periodic"
+    )]
+    CompactionRevisions(String),
+    #[error("{setting} is only {bytes} bytes; write a unit, as in 8GiB or 2MiB")]
+    SizeWithoutUnit { setting: &'static str, bytes: i64 },
     #[error("{0}")]
     AuthToken(AuthTokenError),
     #[error("--bcrypt-cost must be between 4 and 31 (set to {0})")]
@@ -115,6 +125,8 @@ pub enum ConfigError {
          every client and peer URL"
     )]
     RolesWithoutCertificates,
+    #[error("--client-cert-default-role requires --client-cert-roles")]
+    DefaultRole,
     #[error("--self-signed-cert-validity must be >0 years, at most {max} (set to {years})")]
     SelfSignedValidity { years: u32, max: u32 },
     #[error("--self-signed-cert-lifetime must be 0 or at least {SELF_SIGNED_LIFETIME_MIN_S}s")]
@@ -196,6 +208,19 @@ impl Config {
         if self.max_request_bytes == 0 {
             return Err(ConfigError::MaxRequestBytes);
         }
+        for (setting, bytes, min) in [
+            ("quota-backend-bytes", self.quota_backend_bytes, QUOTA_BYTES_MIN),
+            ("max-request-bytes", self.max_request_bytes.into(), REQUEST_BYTES_MIN),
+            (
+                "namespace-storage-bytes",
+                self.orchestrator.namespace_storage_bytes,
+                REQUEST_BYTES_MIN,
+            ),
+        ] {
+            if (1..min).contains(&bytes) {
+                return Err(ConfigError::SizeWithoutUnit { setting, bytes });
+            }
+        }
         if self.compact_hash_check_time == Duration::ZERO {
             let printed = duration::format(self.compact_hash_check_time);
             return Err(ConfigError::CompactHashCheckTime(printed));
@@ -276,12 +301,12 @@ impl Config {
     fn validate_auto_join(&self) -> Result<(), ConfigError> {
         let conflicts = [
             (!self.center_members.is_empty(), "--center-members"),
+            (self.allow_partial_bootstrap, "--allow-partial-bootstrap"),
             (!self.initial_learners.is_empty(), "--initial-learners"),
             // DNS may list only some members, and a bootstrap needs an answer from all.
             (!self.discovery_srv.is_empty(), "--discovery-srv"),
             // Two directories cannot be set aside atomically.
             (self.separate_wal_dir().is_some(), "--wal-dir"),
-            (self.listen_peer_urls.iter().any(|url| url.scheme().is_unix()), "a Unix peer socket"),
         ];
         match conflicts.into_iter().find(|(is_set, _)| self.auto_join && *is_set) {
             Some((_, setting)) => Err(ConfigError::AutoJoin(setting)),
@@ -335,6 +360,9 @@ impl Config {
         validate_tls_files("peer", "peer-", &self.peer_transport_security, &peer_urls)?;
         if self.client_cert_roles && !self.requires_certificates() {
             return Err(ConfigError::RolesWithoutCertificates);
+        }
+        if self.client_cert_default_role.is_some() && !self.client_cert_roles {
+            return Err(ConfigError::DefaultRole);
         }
         Ok(())
     }

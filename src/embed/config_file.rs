@@ -4,11 +4,8 @@ use std::path::{Path, PathBuf};
 
 use super::{Builder, MemberError, MemberErrorKind};
 use crate::{
-    centers::planning::{
-        deploy,
-        manifest::{Manifest, read_text},
-    },
-    config::Config,
+    centers::planning::{deploy, manifest::Manifest},
+    config::{Config, input::YamlError},
 };
 
 impl Builder {
@@ -70,17 +67,15 @@ impl Builder {
         let failed = |kind, cause: &dyn std::fmt::Display| {
             MemberError::new(kind, format!("cannot use {}: {cause}", path.display()))
         };
-        let text = read_text(path).map_err(|error| failed(MemberErrorKind::Io, &error))?;
+        let text = crate::text::read(path).map_err(|error| failed(MemberErrorKind::Io, &error))?;
         let config = parse(&text, path.parent().unwrap_or(Path::new("")));
         Ok(Self::with_config(config.map_err(|it| failed(MemberErrorKind::InvalidConfig, &it))?))
     }
 }
 
 /// Parses a configuration file whose relative paths start at `dir`.
-fn parse(text: &str, dir: &Path) -> Result<Config, String> {
-    // Through JSON, for which the binary has compiled both halves already.
-    let value = deploy::parse(text)?;
-    let mut config: Config = serde_json::from_value(value.into()).map_err(|it| it.to_string())?;
+fn parse(text: &str, dir: &Path) -> Result<Config, YamlError> {
+    let mut config = deploy::parse(text)?;
     let resolve = |path: &mut PathBuf| {
         // An audit log of `-` is standard output.
         if !path.as_os_str().is_empty() && path.as_os_str() != "-" {

@@ -4,8 +4,7 @@
 //! and a damaged line is detected.
 
 use std::{
-    fmt, fs,
-    io::{self, Read as _},
+    fmt, io,
     path::{Path, PathBuf},
     str::FromStr,
 };
@@ -19,8 +18,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::fs::replace_file;
 
-/// Maximum size of a key file, which is enough for a thousand keys.
-const FILE_BYTES_MAX: u64 = 64 << 10;
 /// Length of a key ID in hexadecimal digits.
 pub(super) const ID_DIGITS: usize = 16;
 const HEADER: &str =
@@ -98,7 +95,7 @@ impl Key {
     }
 
     fn parse(line: &str) -> Option<Self> {
-        let (id, secret) = line.split_once(' ')?;
+        let (id, secret) = line.split_once(char::is_whitespace)?;
         let key = Self::new(STANDARD.decode(secret.trim()).ok()?.try_into().ok()?);
         (id.parse() == Ok(key.id)).then_some(key)
     }
@@ -135,23 +132,32 @@ impl KeyFile {
         file
     }
 
+    /// Writes a file with a new key, for a cluster whose operator has supplied none.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn generate(path: &Path) -> Result<(), KeyFileError> {
+        let error = |cause: io::Error| KeyFileError {
+            action: "generate",
+            path: path.to_owned(),
+            cause: cause.to_string(),
+        };
+        Self::new(Key::generate().map_err(error)?).write(path)?;
+        tracing::warn!(path = %path.display(), "generated the key that encrypts Secrets; keep a copy, because a snapshot is of no use to Kubernetes without it");
+        Ok(())
+    }
+
     /// Reads a file that holds at least one key.
     ///
     /// # Errors
     /// Fails if the file cannot be read or any line is invalid.
     pub fn read(path: &Path) -> Result<Self, KeyFileError> {
         let error = |cause| KeyFileError { action: "read", path: path.to_owned(), cause };
-        let mut text = String::new();
-        fs::File::open(path)
-            .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text))
-            .map_err(|cause| error(cause.to_string()))?;
+        let text = crate::text::read(path).map_err(|cause| error(cause.to_string()))?;
         Self::parse(text).map_err(error)
     }
 
     fn parse(mut text: String) -> Result<Self, String> {
-        if text.len() as u64 > FILE_BYTES_MAX {
-            return Err(format!("it is larger than {FILE_BYTES_MAX} bytes"));
-        }
         let lines = (1..).zip(text.lines().map(str::trim));
         let parse = |(number, line): (u32, &str)| {
             Key::parse(line).ok_or_else(|| format!("line {number} is not a key, or it is damaged"))

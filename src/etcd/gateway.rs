@@ -42,10 +42,10 @@ use std::{
 };
 
 use futures::future::LocalBoxFuture;
-use hyper::{Method, Request, Response, StatusCode, header};
+use hyper::{Method, Request, Response, StatusCode};
 
 pub(crate) use self::{
-    access::reject_cross_origin,
+    access::{BrowserAccess, is_browser},
     ui::{UI_DATA_PATH, serve as serve_ui},
 };
 pub use self::{health::HealthSource, monitor::MetricsHandler, observe::Observer};
@@ -89,16 +89,10 @@ pub struct GatewayConfig {
     pub max_request_bytes: usize,
     /// Timeout for receiving a request body, or the first message of a streaming call.
     pub body_timeout: Duration,
-    /// `--cors`: origins that may read responses. `*` or an empty list allows all.
-    pub cors: Vec<String>,
-    /// `--host-whitelist`: hosts allowed in cleartext requests. `*` or an empty list allows all.
-    pub host_whitelist: Vec<String>,
     /// `--enable-grpc-gateway`: serve `/v3/`.
     pub grpc_gateway: bool,
     /// `--enable-ui`: serve the cluster dashboard.
     pub ui: bool,
-    /// Whether the store backs a Kubernetes cluster. If so, cross-origin requests are rejected.
-    pub backs_kubernetes: bool,
     /// `--client-cert-roles`: restrict `/v2` and `/debug` by certificate role. The services
     /// restrict everything else.
     pub enforces_roles: bool,
@@ -109,11 +103,8 @@ impl Default for GatewayConfig {
         Self {
             max_request_bytes: 1536 * 1024,
             body_timeout: BODY_TIMEOUT,
-            cors: Vec::new(),
-            host_whitelist: Vec::new(),
             grpc_gateway: true,
             ui: true,
-            backs_kubernetes: false,
             enforces_roles: false,
         }
     }
@@ -266,30 +257,7 @@ impl Gateway {
 }
 
 impl HttpHandler for Gateway {
-    /// Checks the request's host and origin, then dispatches it.
     fn handle(&self, request: Request<HttpBody>, context: CallContext) -> ResponseFuture {
-        if !context.is_tls
-            && let Some(rejection) =
-                access::reject_host(request.headers(), &self.config.host_whitelist)
-        {
-            return ready_response(rejection);
-        }
-        if (context.has_certificate || self.config.backs_kubernetes)
-            && let Some(rejection) =
-                reject_cross_origin(&request, &self.config.cors, context.is_tls)
-        {
-            return ready_response(rejection);
-        }
-        if access::allows_any(&self.config.cors) {
-            return self.dispatch(request, context);
-        }
-        let config = Rc::clone(&self.config);
-        let origin = request.headers().get(header::ORIGIN).cloned();
-        let pending = self.dispatch(request, context);
-        Box::pin(async move {
-            let mut response = pending.await;
-            access::apply_cors(&mut response, origin.as_ref(), &config.cors);
-            response
-        })
+        self.dispatch(request, context)
     }
 }

@@ -284,11 +284,7 @@ impl Shared {
     /// Rejects methods that a learner does not serve, and calls that require a leader (`hasleader`
     /// metadata) while none is known.
     fn admit(&self, method: &Method, context: &CallContext) -> Result<(), Status> {
-        // In a multi-center cluster, learners are read replicas and also serve watches and renewals.
-        let is_allowed = method.is_allowed_on_learners
-            || [methods::WATCH, methods::KEEP_ALIVE].contains(&method.path)
-                && self.client.is_multi_center();
-        if !is_allowed && self.client.node().is_learner() {
+        if !method.is_allowed_on_learners && self.client.rejects_as_learner() {
             return Err(crate::client::Error::Learner.into());
         }
         if context.require_leader && self.client.node().live_leader().is_none() {

@@ -39,7 +39,7 @@ use std::{
 use admission::Admission;
 pub(crate) use admission::connections_max;
 use futures::future::LocalBoxFuture;
-pub(crate) use listener::listen;
+pub(crate) use listener::{canonical, listen};
 pub use socket::{Address, TcpOrUnix};
 use tokio::{
     runtime::Builder,
@@ -126,6 +126,8 @@ pub struct ListenerTls {
     pub acceptor: Arc<tls::Acceptor>,
     /// Whether the common name of the client certificate is used as the user name.
     pub common_name_is_user: bool,
+    /// The role of a client whose certificate names none.
+    pub default_role: Option<crate::role::ClientRole>,
     /// Whether cleartext is also accepted on this port, detected from the first byte.
     pub is_optional: bool,
 }

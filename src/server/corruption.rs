@@ -5,10 +5,14 @@
 //! (`compact-hash-check`). The last two raise the CORRUPT alarm for members that differ from the
 //! majority, and the cluster rejects writes until an operator clears it.
 //!
+//! The periodic check also compares the v2 keys.
+//!
 //! Invariants:
 //! - hashes are compared only at equal revisions and compact revisions, so a slow member is never
 //!   mistaken for a corrupt one;
 //! - hashing never holds a lock for long ([`compute_kv_hash`]).
+
+mod v2;
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -86,6 +90,7 @@ impl Checks {
 
 /// Registers the handler for peers' hash requests.
 pub(super) fn register_handler(node: &RaftNode) {
+    v2::register_handler(node);
     // The node owns the handler, so a strong handle would create a reference cycle.
     let weak = node.downgrade();
     node.on_member_call(CALL_HASH, move |request| {
@@ -221,6 +226,7 @@ pub(super) async fn run(client: Client, checks: Checks) {
         if now >= periodic {
             if client.node().is_leader() {
                 compare(&client, 0).await;
+                v2::compare(&client).await;
             }
             periodic = next(periodic_interval);
         }
@@ -249,12 +255,16 @@ async fn compare(client: &Client, revision: Revision) -> bool {
     let peers = fetch_peer_hashes(client.node(), local.revision).await;
     for member_id in mismatched_members(local_id, local, &peers) {
         tracing::error!(member_id, revision = local.revision, "found hash mismatch");
-        let raised = client.set_alarm(AlarmAction::Activate, member_id, AlarmKind::Corrupt).await;
-        if let Err(error) = raised {
-            tracing::error!(%error, member_id, "failed to raise the CORRUPT alarm");
-        }
+        raise_alarm(client, member_id).await;
     }
     !peers.is_empty()
+}
+
+async fn raise_alarm(client: &Client, member_id: NodeId) {
+    let raised = client.set_alarm(AlarmAction::Activate, member_id, AlarmKind::Corrupt).await;
+    if let Err(error) = raised {
+        tracing::error!(%error, member_id, "failed to raise the CORRUPT alarm");
+    }
 }
 
 #[cfg(test)]

@@ -20,22 +20,50 @@ use tokio::time::Instant;
 use tripod_control_plane::ca;
 use tripod_storage::command::Put;
 
-use super::StartError;
+use super::{Join, StartError};
 use crate::{
     client::{Client, Error},
-    config::{Config, ConfigError},
-    encryption::{ValueError, WriteKey, records},
+    config::{Config, ConfigError, Orchestrator},
+    encryption::{KeyFile, ValueError, WriteKey, records},
 };
 
 /// The prefix of the cluster's private keys and of the encryption records.
 const CLUSTER_PREFIX: &str = "/registry/tripod.io/";
+/// The key file of a single member, in its data directory.
+const GENERATED_FILE: &str = "encryption.keys";
 /// Delay between attempts to get ready.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// Interval between reminders of why the Kubernetes API is not starting.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Rejects a key file that would be copied or stolen together with the data.
-pub(super) fn check_config(config: &Config) -> Result<(), StartError> {
+/// Returns the key file that the member generates, if it needs one. A manifest decides by itself.
+fn generated_file(config: &Config) -> Option<PathBuf> {
+    let Orchestrator { listen, encryption, encryption_key_file, .. } = &config.orchestrator;
+    let is_needed = *encryption && !listen.is_empty() && config.center_members.is_empty();
+    (is_needed && !is_set(encryption_key_file)).then(|| config.data_dir.join(GENERATED_FILE))
+}
+
+/// Rejects a key file that would be copied or stolen together with the data, and the lack of one where
+/// a generated key would not reach those who need it.
+pub(super) fn check_config(config: &Config, join: &Join) -> Result<(), StartError> {
+    let is_alone = config.initial_cluster.len() == 1 && !matches!(join, Join::Through(_));
+    if let Some(generated) =
+        generated_file(config).filter(|_| !is_alone || config.backup.is_enabled())
+    {
+        let need = if is_alone {
+            "its backups need a key that outlives this disk"
+        } else {
+            "all members need the same key"
+        };
+        let source = match generated.exists() {
+            true => format!("move {} out of the data directory", generated.display()),
+            false => "create one with 'tripod encryption generate-key FILE'".to_owned(),
+        };
+        return Err(StartError::Config(ConfigError::Orchestrator(format!(
+            "the Kubernetes API encrypts Secrets, and {need}: {source}, and pass it to every member \
+             in --encryption-key-file; or store them in plaintext with --encryption=false"
+        ))));
+    }
     let file = &config.orchestrator.encryption_key_file;
     let mut dirs = [config.data_dir.as_path()].into_iter().chain(config.separate_wal_dir());
     match dirs.find(|dir| is_set(file) && resolve(file).starts_with(resolve(dir))) {
@@ -67,7 +95,14 @@ pub(super) async fn start(
     config: &Config,
     progress: &tokio::sync::watch::Sender<super::State>,
 ) -> Result<(), StartError> {
-    let (client, file) = (client.internal(), &config.orchestrator.encryption_key_file);
+    let (client, generated) = (client.internal(), generated_file(config));
+    if let Some(path) = generated.as_deref().filter(|path| !path.exists()) {
+        KeyFile::generate(path).map_err(|error| StartError::Kubernetes {
+            action: "encrypt Secrets".to_owned(),
+            reason: error.to_string(),
+        })?;
+    }
+    let file = generated.as_ref().unwrap_or(&config.orchestrator.encryption_key_file);
     if is_set(file) {
         rotation::spawn(&client, file)?;
     }

@@ -85,6 +85,6 @@ impl HealthSource for Health {
     }
 
     fn is_learner(&self) -> bool {
-        self.client.node().is_learner()
+        self.client.rejects_as_learner()
     }
 }

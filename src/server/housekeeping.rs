@@ -20,7 +20,11 @@ pub(super) async fn compact(client: Client, retention: AutoCompaction) {
         let revision = client.current_header().revision;
         let Some(due) = compactor.tick(started.elapsed(), revision) else { continue };
         // A migration copies the compactions of its source.
-        if !client.node().is_leader() || client.node().state().read().is_migrating() {
+        let is_needless = {
+            let state = client.node().state().read();
+            state.is_migrating() || due.revision <= state.compact_revision()
+        };
+        if is_needless || !client.node().is_leader() {
             continue;
         }
         match client.compact(due.revision, false).await {

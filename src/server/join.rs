@@ -21,7 +21,7 @@ use tokio::{
 };
 use tripod_raft::{ClusterInfo, PeerTransport};
 
-use super::{Dependencies, StartError, State, auto_join, enroll::enroll, identity};
+use super::{Dependencies, StartError, State, auto_join, enroll::enroll, founding, identity};
 use crate::{
     config::{ClusterState, Config, InitialCluster, Url, Urls},
     net::peer::PeerSecurity,
@@ -159,29 +159,64 @@ pub(super) async fn first_start(
     }
     config.validate_bootstrap()?;
     if config.auto_join {
-        return auto_join::first_start(config, transport, tls, dependencies).await;
+        let attempt = async || auto_join::attempt(config, transport, dependencies).await;
+        return founding::wait(config, tls, &dependencies.state, attempt).await;
     }
     if config.initial_cluster_state == ClusterState::Existing {
         return Ok(Some(join(config, transport, &dependencies.state).await?));
     }
+    let attempt = async || {
+        let responses = query_peers(config, transport).await;
+        check_first_start(config, &dependencies.join, responses)
+    };
+    Ok(founding::wait(config, tls, &dependencies.state, attempt).await??)
+}
+
+/// Returns how a member with `initial-cluster-state: new` starts, or the reason to ask again.
+fn check_first_start(
+    config: &Config,
+    join: &Join,
+    PeerResponses { mut infos, mut failures, empty }: PeerResponses,
+) -> Result<Result<Option<Joined>, JoinError>, String> {
     let (cluster_id, member_id) = identity::initial_ids(config);
-    let mut infos = query_peers(config, transport).await.infos;
     // A follower may not know yet that the addition of this member is committed.
     let (urls, addresses) = (&config.initial_advertise_peer_urls, Addresses::default());
-    infos.sort_by_key(|info| find_member_id(urls, info, &addresses).is_none());
-    for info in infos {
-        if dependencies.join == Join::IfAdded {
-            match match_member(&config.name, &config.initial_cluster, &info, &addresses) {
+    infos.sort_by_key(|(_, info)| find_member_id(urls, info, &addresses).is_none());
+    for (_, info) in &infos {
+        if *join == Join::IfAdded {
+            match match_member(&config.name, &config.initial_cluster, info, &addresses) {
                 Ok(joined) if joined != (Joined { cluster_id, member_id }) => {
-                    return Ok(Some(joined));
+                    return Ok(Ok(Some(joined)));
                 }
-                Err(error) if info.cluster_id != cluster_id => return Err(error.into()),
+                Err(error) if info.cluster_id != cluster_id => return Ok(Err(error)),
                 _ => {}
             }
         }
-        check_not_bootstrapped(member_id, &info)?;
+        if let Err(error) = check_not_bootstrapped(member_id, info) {
+            return Ok(Err(error));
+        }
     }
-    Ok(None)
+    // The cluster has been founded, and this member has not run in it.
+    let is_founded = infos
+        .iter()
+        .any(|(_, it)| it.cluster_id == cluster_id && !founding::is_new(it, cluster_id));
+    let strangers = infos.iter().chain(&empty).filter(|(_, info)| info.cluster_id != cluster_id);
+    failures.extend(strangers.map(|(name, _)| {
+        format!("{name}: it belongs to another cluster; compare --initial-cluster and its token")
+    }));
+    // With a manifest, the supervisor has asked all members already.
+    if failures.is_empty()
+        || is_founded
+        || config.allow_partial_bootstrap
+        || !config.center_members.is_empty()
+    {
+        return Ok(Ok(None));
+    }
+    Err(format!(
+        "a new cluster needs an answer from every initial member ({}); start them, or pass \
+         --allow-partial-bootstrap if none of them has ever had data",
+        failures.join("; ")
+    ))
 }
 
 async fn join(
@@ -195,11 +230,11 @@ async fn join(
         let mut result = match_any_response(config, &responses, &Addresses::default());
         if let Err(JoinError::NotMember { .. } | JoinError::MembershipMismatch { .. }) = result {
             // The URLs differ textually but may resolve to the same address.
-            let addresses = Addresses::resolve(config, &responses.infos).await;
+            let addresses = Addresses::resolve(config, responses.infos()).await;
             result = match_any_response(config, &responses, &addresses);
         }
         let own_id = identity::derive_member_id(config, &config.initial_advertise_peer_urls);
-        let was_removed = responses.infos.iter().any(|info| info.removed.contains(&own_id));
+        let was_removed = responses.infos().any(|info| info.removed.contains(&own_id));
         match result {
             Err(JoinError::AlreadyBootstrapped { .. } | JoinError::ClusterIdMismatch { .. }) => {
                 return result;
@@ -219,9 +254,17 @@ async fn join(
 /// The results of querying the peers.
 #[derive(Debug, Default)]
 struct PeerResponses {
-    infos: Vec<ClusterInfo>,
-    /// Errors from the peers that provided no information.
+    /// The name and answer of each peer that knows a membership, and of each that does not.
+    infos: Vec<(String, ClusterInfo)>,
+    empty: Vec<(String, ClusterInfo)>,
+    /// Errors from the peers that did not answer.
     failures: Vec<String>,
+}
+
+impl PeerResponses {
+    fn infos(&self) -> impl Iterator<Item = &ClusterInfo> {
+        self.infos.iter().map(|(_, info)| info)
+    }
 }
 
 /// Queries all other members of the initial cluster concurrently.
@@ -235,10 +278,8 @@ async fn query_peers(config: &Config, transport: &dyn PeerTransport) -> PeerResp
     let mut responses = PeerResponses::default();
     for (name, result) in futures::future::join_all(others.map(query)).await {
         match result {
-            Ok(info) if info.members.is_empty() => {
-                responses.failures.push(format!("{name}: membership is not known yet"));
-            }
-            Ok(info) => responses.infos.push(info),
+            Ok(info) if info.members.is_empty() => responses.empty.push((name, info)),
+            Ok(info) => responses.infos.push((name, info)),
             Err(error) => {
                 tracing::debug!(name, %error, "failed to fetch cluster information from peer");
                 responses.failures.push(format!("{name}: {error}"));
@@ -256,19 +297,21 @@ fn match_any_response(
 ) -> Result<Joined, JoinError> {
     let urls = || other_urls(config);
     let unreachable = || {
-        let reason = match responses.failures.join("; ") {
+        let empty =
+            responses.empty.iter().map(|(name, _)| format!("{name}: membership is not known yet"));
+        let reason = match Vec::from_iter(empty.chain(responses.failures.clone())).join("; ") {
             none if none.is_empty() => "no other members are listed".to_owned(),
             failures => failures,
         };
         Err(JoinError::Unreachable { urls: urls(), reason })
     };
-    let Some(first) = responses.infos.first() else { return unreachable() };
-    if let Some(other) = responses.infos.iter().find(|info| info.cluster_id != first.cluster_id) {
+    let Some(first) = responses.infos().next() else { return unreachable() };
+    if let Some(other) = responses.infos().find(|info| info.cluster_id != first.cluster_id) {
         let (first, second) = (first.cluster_id, other.cluster_id);
         return Err(JoinError::ClusterIdMismatch { urls: urls(), first, second });
     }
     let mut result = unreachable();
-    for info in &responses.infos {
+    for info in responses.infos() {
         result = match_cluster(&config.name, &config.initial_cluster, info, addresses);
         // A learner may start after the membership has changed, and the initial cluster lists only
         // voters when learners are configured. So do not require an exact match.
@@ -279,8 +322,8 @@ fn match_any_response(
         }
         // A peer that is replaying the log lists members of the past, some of them not yet started.
         result = result.and_then(|joined| {
-            let mut infos = responses.infos.iter();
-            infos
+            responses
+                .infos()
                 .try_for_each(|info| check_not_bootstrapped(joined.member_id, info))
                 .map(|()| joined)
         });
@@ -297,10 +340,10 @@ struct Addresses(BTreeMap<String, IpAddr>);
 
 impl Addresses {
     /// Resolves all hosts in the initial cluster and in the responses.
-    async fn resolve(config: &Config, infos: &[ClusterInfo]) -> Self {
+    async fn resolve(config: &Config, infos: impl Iterator<Item = &ClusterInfo>) -> Self {
         let configured =
             config.initial_cluster.members().flat_map(|(_, urls)| urls.iter().cloned());
-        let listed = infos.iter().flat_map(|info| info.members.values());
+        let listed = infos.flat_map(|info| info.members.values());
         let listed = listed.flat_map(|member| &member.peer_urls).filter_map(|url| url.parse().ok());
         let hosts: BTreeSet<String> =
             configured.chain(listed).map(|url: Url| url.host().to_owned()).collect();
@@ -462,7 +505,10 @@ mod tests {
         let view = |id, name| info(&[(1, "a", "http://a:1"), (id, name, "http://b:1")]);
         let join = |replayed_id, current| {
             let replaying = ClusterInfo { removed: BTreeSet::new(), ..view(replayed_id, "") };
-            let responses = PeerResponses { infos: vec![replaying, current], failures: Vec::new() };
+            let responses = PeerResponses {
+                infos: [replaying, current].map(|it| (String::new(), it)).into(),
+                ..Default::default()
+            };
             match_any_response(&config, &responses, &Addresses::default()).map(|it| it.member_id)
         };
         assert_eq!(join(9, view(2, "")), Ok(2));
@@ -476,7 +522,7 @@ mod tests {
         let try_join = |addresses: &Addresses| match_cluster("b", &initial, &running, addresses);
         assert!(matches!(try_join(&Addresses::default()), Err(JoinError::NotMember { .. })));
         let config = Config { initial_cluster: initial.clone(), ..Config::default() };
-        let addresses = Addresses::resolve(&config, std::slice::from_ref(&running)).await;
+        let addresses = Addresses::resolve(&config, [&running].into_iter()).await;
         assert_eq!(try_join(&addresses), Ok(Joined { cluster_id: 7, member_id: 2 }));
         for other in ["http://127.0.0.1:3", "https://127.0.0.1:2", "http://127.0.0.2:2"] {
             assert!(!addresses.same_endpoint("http://localhost:2", other), "{other}");
@@ -497,5 +543,39 @@ mod tests {
             Ok(()),
             "another cluster at an old address"
         );
+    }
+
+    #[test]
+    fn founds_a_cluster_only_if_every_member_has_answered() {
+        let initial_cluster = "a=http://a:1,b=http://b:1,c=http://c:1".parse().unwrap();
+        let mut config = Config { name: "a".into(), initial_cluster, ..Config::default() };
+        let (cluster_id, own) = identity::initial_ids(&config);
+        let decide = |config: &Config, b: ClusterInfo, c: Option<ClusterInfo>| {
+            let failures =
+                c.is_none().then(|| "c: connection refused".to_owned()).into_iter().collect();
+            let answers = [("b".to_owned(), b)].into_iter().chain(c.map(|it| ("c".to_owned(), it)));
+            let (empty, infos) = answers.partition(|(_, it)| it.members.is_empty());
+            check_first_start(config, &Join::Configured, PeerResponses { infos, empty, failures })
+        };
+        let empty = || ClusterInfo { cluster_id, ..ClusterInfo::default() };
+        let running = |name| ClusterInfo {
+            cluster_id,
+            ..info(&[(own, name, "http://a:1"), (2, "b", "http://b:1")])
+        };
+        assert_eq!(decide(&config, empty(), Some(empty())), Ok(Ok(None)));
+        assert_eq!(decide(&config, running(""), None), Ok(Ok(None)));
+        assert_eq!(
+            decide(&config, running("a"), None),
+            Ok(Err(JoinError::AlreadyBootstrapped { id: own }))
+        );
+        assert!(decide(&config, empty(), None).unwrap_err().contains("(c: connection refused)"));
+        let restored = ClusterInfo { cluster_id: 7, ..running("") };
+        assert!(
+            decide(&config, empty(), Some(restored))
+                .unwrap_err()
+                .contains("c: it belongs to another")
+        );
+        config.allow_partial_bootstrap = true;
+        assert_eq!(decide(&config, empty(), None), Ok(Ok(None)));
     }
 }

@@ -26,7 +26,7 @@ const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// let members = "a=http://127.0.0.1:0,b=http://127.0.0.1:1,c=http://127.0.0.1:2";
 /// let builder = Tripod::builder().in_memory().name("a");
 /// let tripod = builder.cluster("http://127.0.0.1:0".parse()?, members.parse()?).start().await?;
-/// assert_eq!(tripod.state(), State::WaitingForQuorum);
+/// assert!(matches!(tripod.state(), State::WaitingToJoin { .. }));
 /// # Ok(tripod.shutdown().await?) }
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub enum State {
     Loading,
     /// Another process holds the lock of its data directory.
     WaitingForDataDir,
-    /// It has no data, and no cluster has accepted it yet.
+    /// It has no data, and no cluster has accepted it yet, or some initial members have not answered.
     WaitingToJoin {
         /// Why the last attempt failed.
         reason: String,

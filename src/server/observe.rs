@@ -15,7 +15,7 @@ use crate::{
     config::{Config, MetricsLevel},
     etcd::{
         descriptors::Descriptors,
-        gateway::{MetricsHandler, Observer},
+        gateway::{BrowserAccess, MetricsHandler, Observer},
     },
     metrics::{HealthCounts, MetricsSource, calls::CallMetrics},
     net::{
@@ -167,7 +167,8 @@ pub(super) fn serve(
         let observer = Rc::new(diagnostics.clone());
         Handlers {
             services: Rc::new(NoServices("this port serves metrics and health only")),
-            http: Rc::new(MetricsHandler::new(Rc::new(health), observer)),
+            http: BrowserAccess::default()
+                .guard(Rc::new(MetricsHandler::new(Rc::new(health), observer))),
             // Not counted as client connections.
             connections: Arc::default(),
         }

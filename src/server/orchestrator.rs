@@ -46,7 +46,7 @@ use crate::{
         overview::{KubernetesState, Workload},
     },
     config::{Config, Orchestrator},
-    etcd::gateway::reject_cross_origin,
+    etcd::gateway::{BrowserAccess, is_browser},
     net::{
         frontend::{
             BoundFrontend, Frontend, FrontendHandle, Handlers, ListenerConfig, ListenerTls,
@@ -260,8 +260,12 @@ pub(super) async fn start(
 
 /// Binds the API port. Returns `None`, with a warning, if that fails.
 fn bind(address: SocketAddr, acceptor: Acceptor, config: &Config) -> Option<BoundFrontend> {
-    let tls =
-        ListenerTls { acceptor: Arc::new(acceptor), common_name_is_user: true, is_optional: false };
+    let tls = ListenerTls {
+        acceptor: Arc::new(acceptor),
+        common_name_is_user: true,
+        default_role: None,
+        is_optional: false,
+    };
     let cores = thread::available_parallelism().map_or(1, NonZeroUsize::get);
     let frontend = Frontend {
         listen: vec![ListenerConfig {
@@ -370,12 +374,11 @@ impl HttpHandler for ApiHandler {
     ) -> LocalBoxFuture<'static, Response<HttpBody>> {
         // Only a browser attaches its certificate to another site's requests. Websocket libraries
         // send an arbitrary `Origin`.
-        let agent = request.headers().get(hyper::header::USER_AGENT);
         if context.has_certificate
-            && agent.is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"))
-            && let Some(rejection) = reject_cross_origin(&request, &[], context.is_tls)
+            && is_browser(request.headers())
+            && let Err(rejection) = BrowserAccess::default().check(&request, context.is_tls, true)
         {
-            return Box::pin(std::future::ready(rejection));
+            return Box::pin(std::future::ready(*rejection));
         }
         if let Some(connection) = &self.2 {
             request.extensions_mut().insert(Arc::clone(connection));

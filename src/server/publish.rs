@@ -38,7 +38,7 @@ pub(super) async fn publish(member: &Member, config: &Config) -> Result<(), Star
 }
 
 /// Repeats `change` until it succeeds or the member stops.
-async fn retry<T, E: std::fmt::Display, F: Future<Output = Result<T, E>>>(
+pub(super) async fn retry<T, E: std::fmt::Display, F: Future<Output = Result<T, E>>>(
     member: &Member,
     change: impl Fn() -> F,
 ) -> Result<(), StartError> {

@@ -7,6 +7,7 @@
 //! - the directory is created atomically, and an interrupted restore starts over;
 //! - the cluster ID depends on the file and the restore options, so members that were restored
 //!   differently, or not at all, reject each other instead of diverging;
+//! - by default, no revision of the old cluster, or of an earlier restore, is used again;
 //! - the file is never modified.
 
 mod cluster;
@@ -20,14 +21,19 @@ use std::{
 
 use sha2::{Digest, Sha256};
 use tripod_storage::{
+    auth::Caller,
     bbolt::{self, Reader},
+    command::Command,
     disk::{DirDisk, sync_ancestors},
     engine::{DiskEngine, Engine},
     etcd::{self, FileStatus, ImportError, ImportSummary, RevisionBump},
 };
 
 pub use self::cluster::{ClusterRestore, default_bump};
-use super::{MEMBER_DIR, identity, initial_cluster::initial_peers, startup::raft_config, store};
+use super::{
+    MEMBER_DIR, Member, StartError, identity, initial_cluster::initial_peers, publish,
+    startup::raft_config, store, supervisor,
+};
 use crate::config::{Config, ConfigError, member_id};
 
 /// Size of the checksum that follows the database.
@@ -45,8 +51,9 @@ pub struct RestoreOptions {
     pub file: PathBuf,
     /// Skips the checksum, for a database copied from a data directory.
     pub skip_hash_check: bool,
-    /// Bumps the revision and marks all earlier revisions as compacted.
-    pub bump: Option<RevisionBump>,
+    /// How far the revision jumps, or `None` for as far as [`default_bump`] says at the first start.
+    /// Unless it is 0, all earlier revisions are marked as compacted.
+    pub bump: Option<u64>,
 }
 
 /// The reason a restore failed.
@@ -177,13 +184,34 @@ fn populate(
         tripod_raft::bootstrap_restored(&raft_config(config, &identity, temp_dir.into()), members)?;
     let engine = DiskEngine::open(&temp_dir.join(store::DIR))?;
     let engine: Arc<dyn Engine> = Arc::new(engine);
-    let imported = etcd::import(reader, &engine, &last_applied, restore.bump)?;
+    // The part of the default that needs no clock.
+    let bump = restore.bump.map_or(default_bump(0, 0, 0), |amount| RevisionBump { amount });
+    let imported =
+        etcd::import(reader, &engine, &last_applied, Some(bump).filter(|it| it.amount > 0))?;
+    if restore.bump.is_none() {
+        etcd::mark_restoring(reader, &*engine)?;
+    }
     Ok(imported)
+}
+
+/// Opens a store that [`restore`] has left to its members, with the time as its revision.
+pub(super) async fn open(member: &Member) -> Result<(), StartError> {
+    let floor = supervisor::now_us(&*member.node.config().platform).cast_signed();
+    loop {
+        let Some(step) = member.node.state().read().restore_step(floor) else { return Ok(()) };
+        for part in step.to_parts(member.client.part_bytes_max()) {
+            let command = Command::As {
+                caller: Caller::System,
+                command: Box::new(Command::Migrate(Box::new(part))),
+            };
+            publish::retry(member, || member.node.propose(command.clone())).await?;
+        }
+    }
 }
 
 fn restored_cluster_id(ids: &[u64], digest: &[u8], restore: &RestoreOptions) -> u64 {
     let mut fingerprint = digest.to_vec();
-    fingerprint.extend_from_slice(&restore.bump.map_or(0, |bump| bump.amount).to_be_bytes());
+    fingerprint.extend_from_slice(&restore.bump.unwrap_or(u64::MAX).to_be_bytes());
     member_id::restored_cluster_id(ids, &fingerprint)
 }
 

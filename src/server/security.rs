@@ -81,6 +81,7 @@ fn listener_tls(
     Ok(Some(ListenerTls {
         acceptor: inventory.track(Arc::new(Acceptor::new(settings)?)),
         common_name_is_user: files.client_cert_auth,
+        default_role: config.client_cert_default_role,
         is_optional: false,
     }))
 }

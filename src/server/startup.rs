@@ -30,7 +30,7 @@ use crate::{
         Client, Identity, LeaseService, Limits, overview, v2::V2Service,
         watch::dispatcher::Dispatcher,
     },
-    config::Config,
+    config::{Config, member_id},
     net::{
         peer,
         peer::{PeerSecurity, TcpTransport},
@@ -86,6 +86,7 @@ impl StartingMember {
             store::RaftStarter { raft, options, bootstrap, initial_members, transport, fatal };
         let (node, engine) = starter.run(kind, loaded, &state)?;
         let node = RaftGuard { node, dir_lock: Some(dir_lock) };
+        super::unchecked::register(&node);
         for listener in listeners {
             peer::serve(&node, listener, peers::timeouts(config))?;
         }
@@ -137,7 +138,9 @@ impl StartingMember {
             auth.clone(),
         );
         let site_policy = Arc::new(durability::SitePolicy::new(config, layout.clone()));
-        let client = client.with_site_policy(site_policy);
+        // Clients get the endpoints of these learners, because they are there to stay.
+        let forwards = !config.leader_preference.is_empty() || config.is_initial_learner();
+        let client = client.with_site_policy(site_policy).forwarding_as_learner(forwards);
         let client = client.with_certificates(certificates.inventory.clone());
         let compaction = config.effective_auto_compaction();
         corruption::register_handler(&node);
@@ -178,6 +181,7 @@ impl StartingMember {
                     tokio::task::spawn_local(housekeeping::release_history(task_client.clone()));
                 }
                 if let Some(retention) = compaction {
+                    tokio::task::spawn_local(task_client.clone().compact_early());
                     tokio::task::spawn_local(housekeeping::compact(task_client, retention));
                 }
             })
@@ -242,7 +246,8 @@ pub(super) fn raft_config(config: &Config, identity: &Identity, dir: PathBuf) ->
     };
     raft.learners_max = learners.max(config.max_learners as usize);
     raft.strict_reconfiguration = config.strict_reconfig_check;
-    raft.accepts_joins = config.auto_join;
+    raft.join_token =
+        config.auto_join.then(|| member_id::token_digest(&config.initial_cluster_token));
     let listed = config.initial_cluster.members().filter(|_| config.auto_join);
     raft.join_urls = listed.flat_map(|(_, urls)| urls.iter_strs().map(str::to_owned)).collect();
     raft.wal_dir = config.separate_wal_dir().map(PathBuf::from);

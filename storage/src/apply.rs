@@ -11,7 +11,7 @@
 
 mod delete_limit;
 mod flush;
-mod migration;
+pub(crate) mod migration;
 mod open;
 mod pin;
 mod promotion;
@@ -300,7 +300,10 @@ impl StateMachine {
         if is_data && self.tables.has_alarm(AlarmKind::Corrupt) {
             return Err(Rejected::Corrupt);
         }
-        if self.tables.has_alarm(AlarmKind::NoSpace) && validate::quota_cost_bytes(command) > 0 {
+        if self.tables.has_alarm(AlarmKind::NoSpace)
+            && validate::quota_cost_bytes(command) > 0
+            && !self.is_restoring()
+        {
             return Err(Rejected::NoSpace);
         }
         Ok(())

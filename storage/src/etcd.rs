@@ -36,7 +36,7 @@ pub use self::{
     export::{Backup, BackupMember, BackupMetadata, BackupWriter, Page, STORAGE_VERSION},
     extension::{Origin, read_origin},
     import::{
-        ImportError, ImportSummary, RevisionBump, clear_alarms, import, read_auth,
+        ImportError, ImportSummary, RevisionBump, clear_alarms, import, mark_restoring, read_auth,
         read_compact_revision,
     },
     pairs::read_pairs,

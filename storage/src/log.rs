@@ -56,7 +56,7 @@ use self::{
 };
 use crate::{
     Error,
-    disk::{DirDisk, Disk, DiskLock},
+    disk::{DirDisk, Disk, DiskFile, DiskLock},
 };
 
 /// Maximum size of an entry, close to the 4 GiB limit of offsets. An entry larger than a segment
@@ -167,7 +167,13 @@ impl Wal {
         let watermark =
             Watermark::open(&*disk).map_err(|source| Error::Io { action: action(), source })?;
         let (mut pool, sequences) = SegmentPool::open(disk, segment_bytes, options.preallocation)?;
-        let recovered = recover::recover(&mut pool, &sequences, watermark.read(), visitor)?;
+        let recovered = recover::recover(
+            &mut pool,
+            &sequences,
+            watermark.read(),
+            options.keeps_dropped,
+            visitor,
+        )?;
         let Recovered { contents, end, recycle } = recovered;
         let mut wal = Self {
             contents,
@@ -325,6 +331,13 @@ impl Wal {
             self.recycle()?;
         }
         Ok(())
+    }
+
+    /// Returns the file that records how far the log is synced. After any thread has synced it, recovery
+    /// can tell corruption of those records from a torn tail also after a power loss.
+    #[must_use]
+    pub fn watermark_file(&self) -> Arc<dyn DiskFile> {
+        Arc::clone(&self.watermark.file)
     }
 
     /// Writes a record with the current synced offset, so that recovery can distinguish corruption

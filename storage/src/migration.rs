@@ -19,13 +19,17 @@ mod tests;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub use self::plan::{Batcher, RetainedKeys, plan};
+pub use self::plan::{Batcher, RetainedKeys, check_snapshot, plan, read_bump};
 use crate::{KeyValue, LeaseId, Revision, codec, etcd::AuthTables};
 
 /// Maximum size of an encoded [`Step`], and so of one revision of the source.
 pub const STEP_BYTES_MAX: usize = 256 << 20;
 /// Maximum size of the data of a [`Part`]. It fits into etcd's default limit for requests.
 pub const PART_BYTES_MAX: usize = 1 << 20;
+
+/// The [`Migration::source_id`] of a restored store. Its members are restored at different times, so
+/// they agree on its first revision with the last steps of a migration.
+pub const RESTORE_ID: u64 = u64::MAX;
 
 /// One change of a key at the source.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

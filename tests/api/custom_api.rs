@@ -84,8 +84,12 @@ fn serve(certificates: &Certificates) -> Result<FrontendHandle> {
         protocols: &[b"h2", b"http/1.1"],
         ..Settings::default()
     })?;
-    let tls =
-        ListenerTls { acceptor: Arc::new(acceptor), common_name_is_user: true, is_optional: false };
+    let tls = ListenerTls {
+        acceptor: Arc::new(acceptor),
+        common_name_is_user: true,
+        default_role: None,
+        is_optional: false,
+    };
     let address = SocketAddr::from(([127, 0, 0, 1], 0));
     let frontend = Frontend {
         listen: vec![ListenerConfig {

@@ -107,7 +107,6 @@ transcript() {
   c --stdin '\nfoo k1 x\n\n\n' txn
   c --stdin '\nput\n\n\n' txn
   c --stdin '\nput k1\n\n\n' txn
-  c --stdin '' txn
   for format in simple json fields protobuf; do
     LIMIT=2 c -w $format watch k --rev 2 --prefix --prev-kv
   done

@@ -1,4 +1,5 @@
-# Removes surplus members while they still run, so that the others keep their quorum. It is part of every release,
+# Refuses a rollout that would take the quorum, since the StatefulSet ignores unready pods of lower ordinals. Then
+# removes surplus members while they still run. It is part of every release,
 # because a rollback runs the hooks of the release that it returns to.
 apiVersion: batch/v1
 kind: Job
@@ -26,6 +27,7 @@ spec:
             - --command-timeout=15s
             - member
             - retain
+            - --before-restarts
             - --peer-urls={{ include "tripod.members" (list . "https://%[2]s:2380") }}
           env: {{- include "tripod.rootEnv" . | nindent 12 }}
           resources:

@@ -22,6 +22,7 @@ use tripod_allocator::{IdleTracker, release_memory};
 use tripod_storage::{
     Revision,
     apply::{ColdBlocks, LastApplied, StateMachine},
+    disk::DiskFile,
     engine::Engine,
 };
 
@@ -75,6 +76,8 @@ struct Shared {
     /// The revision that pruning has reached, or cannot reach for now. Sent after each step.
     pruned: watch::Sender<Revision>,
     abandoned: AtomicBool,
+    /// The log's watermark. `None` once the thread has stopped.
+    watermark: Mutex<Option<Arc<dyn DiskFile>>>,
     metrics: FlushMetrics,
 }
 
@@ -122,6 +125,7 @@ impl Flusher {
             flushed: Notify::new(),
             pruned: watch::Sender::new(0),
             abandoned: AtomicBool::new(false),
+            watermark: Mutex::new(None),
             metrics: FlushMetrics {
                 // Same buckets as etcd.
                 commit: Histogram::for_durations(Duration::from_millis(1), 14),
@@ -133,6 +137,11 @@ impl Flusher {
             .spawn("tripod-flush", Box::new(move || thread_shared.run()))
             .map_err(|source| Error::Io { action: "start the flush thread".into(), source })?;
         Ok(Self { shared, thread: Arc::new(Mutex::new(Some(thread))) })
+    }
+
+    /// Makes the thread sync the log's watermark too, whenever writes have paused.
+    pub(crate) fn set_watermark(&self, file: Option<Arc<dyn DiskFile>>) {
+        *self.shared.watermark.lock() = file;
     }
 
     /// Records the unflushed bytes after an apply and triggers a flush if needed.
@@ -259,6 +268,7 @@ impl Shared {
             }
             Err(_) => self.fatal.report_message("the flush thread panicked"),
         }
+        *self.watermark.lock() = None;
         // Wake all waiters, even after an error.
         let mut requests = self.requests.lock();
         requests.stop = true;
@@ -269,7 +279,7 @@ impl Shared {
 
     fn flush_loop(&self) -> Result<(), tripod_storage::Error> {
         let mut last_sync = Instant::now();
-        let mut unsynced = 0;
+        let (mut unsynced, mut is_watermark_stale) = (0, false);
         let mut idle = IdleTracker::default();
         let (mut more_to_prune, mut more_to_remove, mut more_to_warm) = (false, false, true);
         let mut compacted = self.state.read().pruned_revision();
@@ -297,6 +307,12 @@ impl Shared {
                     // The receiver may have been dropped.
                     let _ = sender.send(last_applied.clone());
                 }
+            }
+            is_watermark_stale |= written > 0;
+            if is_watermark_stale && unsynced == 0 && (written == 0 || stop) {
+                is_watermark_stale = false;
+                // A failure only weakens the detection of corruption.
+                let _ = self.watermark.lock().as_ref().map(|file| file.sync());
             }
             if written > 0 {
                 self.metrics.commit.observe_time(started.elapsed());

@@ -121,14 +121,22 @@ struct Shared {
 }
 
 impl LogStore {
+    /// See [`Wal::watermark_file`]. Returns `None` once the log is closed.
+    pub(crate) fn watermark_file(&self) -> Option<Arc<dyn tripod_storage::disk::DiskFile>> {
+        self.shared.inner.lock().wal.as_ref().map(Wal::watermark_file)
+    }
+
     /// Opens the log of the member that `config` describes.
     pub(crate) fn open(
         config: &Config,
         durable: DurableIndex,
         fatal: Fatal,
     ) -> Result<Self, tripod_storage::Error> {
-        let options =
-            WalOptions { segment_bytes: config.wal_segment_bytes, ..WalOptions::default() };
+        let options = WalOptions {
+            segment_bytes: config.wal_segment_bytes,
+            keeps_dropped: true,
+            ..WalOptions::default()
+        };
         let disk = open_disk(&*config.platform, &config.wal_dir())?;
         let wal = Wal::open_in(disk, options)?;
         let corrupt = |subject: &str, detail: String| tripod_storage::Error::Corrupt {

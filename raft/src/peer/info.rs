@@ -141,23 +141,26 @@ pub struct JoinRequest {
 
 impl JoinRequest {
     /// Sends the request to the member at `urls`. Returns the cluster ID once the change is
-    /// committed.
+    /// committed. `token` takes the place of the frame's ID.
     ///
     /// # Errors
-    /// Fails unless that member is the leader, [accepts joins](crate::Config::accepts_joins) and
+    /// Fails unless that member is the leader, has the same [token](crate::Config::join_token) and
     /// can make the change.
     pub async fn send(
         &self,
         transport: &dyn PeerTransport,
         urls: &[String],
         version_max: FormatVersion,
+        token: u64,
     ) -> io::Result<u64> {
         let request = async {
             let (reader, mut writer) =
                 tokio::io::split(connect(transport, urls, version_max).await?);
             let mut reader = FrameReader::new(reader);
             let info: ClusterInfo = read_reply(&mut reader).await?;
-            writer.write_all(&wire::encode_frame(kind::JOIN, 0, &[&codec::encode(self)])?).await?;
+            writer
+                .write_all(&wire::encode_frame(kind::JOIN, token, &[&codec::encode(self)])?)
+                .await?;
             writer.flush().await?;
             let result: Result<(), String> = read_reply(&mut reader).await?;
             result.map(|()| info.cluster_id).map_err(io::Error::other)

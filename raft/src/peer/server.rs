@@ -106,8 +106,10 @@ pub(crate) struct PeerServer {
     initial_peer_urls: Vec<String>,
     /// See [`Config::expected_urls`].
     expected_urls: Vec<String>,
-    /// See [`Config::accepts_joins`].
-    accepts_joins: bool,
+    /// See [`Config::join_token`].
+    join_token: Option<u64>,
+    /// See [`RaftNode::on_unchecked_snapshot`](crate::RaftNode::on_unchecked_snapshot).
+    pub(crate) keep_data: std::sync::OnceLock<history::KeepData>,
     /// Limits the handshakes that ask other members about an unknown peer.
     lookups: Semaphore,
     log: LogStore,
@@ -189,7 +191,8 @@ impl PeerServer {
             fatal,
             initial_peer_urls,
             expected_urls: config.expected_urls.clone(),
-            accepts_joins: config.accepts_joins,
+            join_token: config.join_token,
+            keep_data: std::sync::OnceLock::new(),
             lookups: Semaphore::new(admission::LOOKUPS_MAX),
             abandoned: log.abandoned(),
             log,
@@ -277,8 +280,8 @@ impl PeerServer {
         stream.read_exact(&mut bytes).await?;
         let hello = Hello::decode(&bytes)?;
         // Where members join by themselves, all that a removed one knows may have new IDs.
-        let is_for_us =
-            hello.cluster_id == self.cluster_id && (hello.to == self.node_id || self.accepts_joins);
+        let is_for_us = hello.cluster_id == self.cluster_id
+            && (hello.to == self.node_id || self.join_token.is_some());
         // A removed member has no URLs to check against, but must still learn of its removal.
         let was_removed =
             is_for_us && hello.lane != Lane::Info && self.shared.is_removed(hello.from);

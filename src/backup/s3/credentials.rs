@@ -1,11 +1,6 @@
 //! Reads S3 keys from a file in the format of `~/.aws/credentials`.
 
-use std::{
-    fs::File,
-    io::{self, Read as _},
-    os::unix::fs::PermissionsExt as _,
-    path::Path,
-};
+use std::{fs::File, io, os::unix::fs::PermissionsExt as _, path::Path};
 
 use rusty_s3::Credentials;
 
@@ -17,8 +12,7 @@ pub(super) fn read(path: &Path) -> io::Result<Credentials> {
     if file.metadata()?.permissions().mode() & 0o007 != 0 {
         return Err(io::Error::other("every user can access the file; run chmod 600 on it"));
     }
-    let mut text = String::new();
-    file.take(FILE_BYTES_MAX).read_to_string(&mut text)?;
+    let text = crate::text::read_from(file, FILE_BYTES_MAX)?;
     let message = "profile [default] needs aws_access_key_id and aws_secret_access_key";
     parse(&text).ok_or_else(|| io::Error::other(message))
 }
@@ -28,7 +22,9 @@ fn parse(text: &str) -> Option<Credentials> {
         let lines = text.lines().map(str::trim).skip_while(|line| *line != "[default]").skip(1);
         let profile = lines.take_while(|line| !line.starts_with('['));
         let mut pairs = profile.filter_map(|line| line.split_once('='));
-        let value = pairs.find(|(key, _)| key.trim() == name).map(|(_, value)| value.trim());
+        let value = pairs
+            .find(|(key, _)| key.trim().eq_ignore_ascii_case(name))
+            .map(|(_, value)| value.trim());
         value.filter(|value| !value.is_empty())
     };
     let (key, secret) = (value("aws_access_key_id")?, value("aws_secret_access_key")?);

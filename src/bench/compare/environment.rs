@@ -71,7 +71,10 @@ impl Environment {
             fdatasync_us: fdatasync_us(dir),
             versions: sides.iter().map(|side| (side.name.into(), query_version(side))).collect(),
             seed,
-            command: std::env::args().map(|word| shell_quote(&word)).collect::<Vec<_>>().join(" "),
+            command: std::env::args_os()
+                .map(crate::text::shell_quote)
+                .collect::<Vec<_>>()
+                .join(" "),
         }
     }
 
@@ -137,16 +140,6 @@ fn fdatasync_us(dir: &Path) -> Option<f64> {
     median(&times.ok()?)
 }
 
-/// Quotes a word for a POSIX shell.
-fn shell_quote(word: &str) -> String {
-    let is_safe = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+".contains(c);
-    if !word.is_empty() && word.chars().all(is_safe) {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', "'\\''"))
-    }
-}
-
 /// Formats a Unix timestamp as `YYYY-MM-DD hh:mm UTC` (proleptic Gregorian calendar).
 fn format_date(unix_time: u64) -> String {
     let seconds = i64::try_from(unix_time).unwrap_or(i64::MAX);
@@ -169,14 +162,6 @@ mod tests {
         ];
         for (time, want) in cases {
             assert_eq!(format_date(time), want);
-        }
-    }
-
-    #[test]
-    fn quotes_only_when_needed() {
-        let cases = [("--only", "--only"), ("a b", "'a b'"), ("it's", "'it'\\''s'"), ("", "''")];
-        for (word, want) in cases {
-            assert_eq!(shell_quote(word), want);
         }
     }
 

@@ -13,6 +13,7 @@ use tripod::{backup::Entry, config::duration};
 use self::source::{Catalog, TargetArgs};
 pub(crate) use self::source::{LocalBackup, SourceArgs};
 use super::{EXIT_FAILURE, output, runtime};
+use crate::output::note;
 
 /// Subcommands of `backup`.
 #[derive(Debug, clap::Subcommand)]
@@ -47,7 +48,7 @@ pub(crate) fn run(command: BackupCommand) -> ExitCode {
     match runtime().and_then(|runtime| runtime.block_on(Box::pin(execute(command)))) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("{error:#}");
+            note!("{error:#}");
             ExitCode::from(EXIT_FAILURE)
         }
     }
@@ -88,7 +89,7 @@ fn verify_all(catalog: &Catalog) -> anyhow::Result<()> {
         match catalog.fetch(entry) {
             Ok(backup) => print_intact(&backup),
             Err(error) => {
-                eprintln!("{error:#}");
+                note!("{error:#}");
                 failed += 1;
             }
         }

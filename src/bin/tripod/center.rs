@@ -15,6 +15,7 @@ mod fence;
 mod health;
 mod kubernetes;
 mod lab;
+mod pki;
 mod promote;
 mod render;
 mod restart;
@@ -35,6 +36,7 @@ pub(crate) use self::{health::StatusArgs, render::INCOMPLETE_FILE};
 use super::{DEFAULT_DIR, EXIT_FAILURE, output, runtime};
 #[cfg(not(feature = "agent"))]
 use crate::kubernetes::fence;
+use crate::output::note;
 
 /// Subcommands of `center`.
 #[derive(Debug, clap::Subcommand)]
@@ -160,7 +162,7 @@ pub(crate) fn run(command: CenterCommand) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("{error:#}");
+            note!("{error:#}");
             ExitCode::from(EXIT_FAILURE)
         }
     }

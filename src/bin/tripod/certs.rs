@@ -26,6 +26,7 @@ use tripod::{
 use self::authority::Authority;
 pub(crate) use self::rotate::RotateArgs;
 use super::{DEFAULT_DIR, EXIT_FAILURE, output};
+use crate::output::note;
 
 const DAY_SECS: i64 = 24 * 3600;
 /// Certificates are backdated to tolerate clock skew.
@@ -121,7 +122,7 @@ fn report(result: anyhow::Result<String>) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(error) => {
-            eprintln!("{error:#}");
+            note!("{error:#}");
             ExitCode::from(EXIT_FAILURE)
         }
     }
@@ -226,7 +227,7 @@ fn create(args: &CreateArgs, now: i64) -> anyhow::Result<String> {
     }
     if let Some(CertRequest { file, .. }) = requests.first() {
         let (cert, key) = cert_and_key_paths(&args.dir, file);
-        let (cert, key, ca) = (cert.display(), key.display(), ca.display());
+        let [cert, key, ca] = [&cert, &key, &ca].map(crate::output::shell_quote);
         text += &if file.starts_with("client-") {
             format!("\nClient flags: --cert {cert} --key {key} --cacert {ca}\n")
         } else {

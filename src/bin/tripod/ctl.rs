@@ -21,7 +21,7 @@ mod snapshot;
 mod txn;
 mod watch;
 
-use std::{ffi::OsString, io::Write as _, process::ExitCode};
+use std::{ffi::OsString, process::ExitCode};
 
 use clap::{
     ValueEnum as _,
@@ -37,6 +37,7 @@ use super::{
     remote::{client::Client, discover},
     runtime, version,
 };
+use crate::output::note;
 
 /// The client and output settings shared by all commands.
 struct Session {
@@ -53,8 +54,7 @@ impl Session {
 
 /// Writes to stdout. A closed pipe exits silently, as SIGPIPE would.
 fn write(bytes: &[u8]) -> Result<(), Exit> {
-    let mut out = std::io::stdout().lock();
-    out.write_all(bytes).and_then(|()| out.flush()).map_err(|_| Exit::silent(FAILED))
+    crate::output::write(std::io::stdout().lock(), bytes).map_err(|_| Exit::silent(FAILED))
 }
 
 /// Runs a command. `bin_name` is the name shown in help, and `args` are the arguments after it.
@@ -68,7 +68,7 @@ pub(super) fn run(bin_name: &'static str, args: &[OsString]) -> ExitCode {
             return ExitCode::SUCCESS;
         }
         Err(error) if is_check_command(&error) => {
-            eprintln!("Error: 'check' is not supported; use 'tripod bench', or etcd's own etcdctl");
+            note!("Error: 'check' is not supported; use 'tripod bench', or etcd's own etcdctl");
             return ExitCode::from(BAD_FEATURE);
         }
         Err(error) => {
@@ -88,7 +88,7 @@ pub(super) fn run(bin_name: &'static str, args: &[OsString]) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(Exit { code, message }) => {
             if !message.is_empty() {
-                eprintln!("Error: {message}");
+                note!("Error: {message}");
             }
             ExitCode::from(code)
         }
@@ -145,7 +145,7 @@ async fn dispatch(ctl: Ctl, trailing_separator: bool) -> Result<(), Exit> {
         Command::Txn(args) => txn::run(&session, args).await,
         Command::Watch(args) => watch::run(&session, args, trailing_separator).await,
         Command::Lease(command) => lease::run(&session, command).await,
-        Command::Member(command) => member::run(&session, command).await,
+        Command::Member(command) => member::run(&session, &global, command).await,
         Command::Auth(command) => auth::run(&session, command).await,
         Command::User(command) => auth::user(&session, command).await,
         Command::Role(command) => auth::role(&session, command).await,

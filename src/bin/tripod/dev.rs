@@ -10,10 +10,7 @@ use std::{
     fs,
     io::Write as _,
     net::TcpListener,
-    os::unix::{
-        ffi::OsStrExt as _,
-        fs::{DirBuilderExt as _, PermissionsExt as _},
-    },
+    os::unix::fs::{DirBuilderExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
     process::ExitCode,
     time::Duration,
@@ -23,6 +20,7 @@ use anyhow::{Context as _, bail};
 pub(crate) use certificates::Certificates;
 use tripod::{
     config::{Config, LogFormat, LogLevel, LogOutputs, Orchestrator},
+    encryption::KeyFile,
     server::{Dependencies, Member, StartError, State},
 };
 
@@ -33,6 +31,7 @@ use super::{
     signals::StopSignals,
     version,
 };
+use crate::output::note;
 
 /// The default of `--data-dir`.
 pub(crate) const DEFAULT_DATA_DIR: &str = "tripod-data";
@@ -56,6 +55,8 @@ const HAS_KUBERNETES: bool = cfg!(feature = "agent");
 const KUBECONFIG: &str = "kubeconfig";
 /// Records the base port the cluster was created with, since its peer URLs depend on it.
 const PORT_FILE: &str = "base-port";
+/// The keys that encrypt the Kubernetes Secrets.
+const KEY_FILE: &str = "encryption.keys";
 /// Interval between reports of what a slow start is waiting for.
 const SLOW_START_INTERVAL: Duration = Duration::from_secs(10);
 /// Name of the log file in the data directory.
@@ -82,11 +83,11 @@ pub(crate) fn run(args: DevArgs) -> ExitCode {
     match runtime().and_then(|runtime| runtime.block_on(serve(&args))) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.is::<PortInUse>() => {
-            eprintln!("{error}");
+            note!("{error}");
             ExitCode::from(EXIT_USAGE)
         }
         Err(error) => {
-            eprintln!("{error:#}");
+            note!("{error:#}");
             ExitCode::from(EXIT_FAILURE)
         }
     }
@@ -121,6 +122,10 @@ async fn serve(args: &DevArgs) -> anyhow::Result<()> {
         LogOutputs::parse(&args.data_dir.join(LOG_FILE).display().to_string())
     };
     logging::init(LogLevel::Info, LogFormat::Json, &outputs).context("cannot open the log")?;
+    let key_file = args.data_dir.join(KEY_FILE);
+    if HAS_KUBERNETES && !key_file.exists() {
+        KeyFile::generate(&key_file)?;
+    }
     let mut members = Vec::new();
     for config in configs(args)? {
         make_private(&config.data_dir)?;
@@ -263,7 +268,6 @@ fn configs(args: &DevArgs) -> anyhow::Result<Vec<Config>> {
         .map(|((n, offset), api_port)| {
             let url = client_url(args, offset);
             let mut config = Config {
-                corrupt_check_time: std::time::Duration::from_secs(3_600),
                 name: format!("tripod{n}"),
                 data_dir: args.data_dir.join(format!("tripod{n}")),
                 // The same port also accepts TLS, for clients with a certificate.
@@ -282,6 +286,7 @@ fn configs(args: &DevArgs) -> anyhow::Result<Vec<Config>> {
                 initial_cluster_token: "tripod-dev".to_owned(),
                 orchestrator: Orchestrator {
                     listen: format!("127.0.0.1:{}", kubernetes_port(args.base_port, api_port)),
+                    encryption_key_file: args.data_dir.join(KEY_FILE),
                     is_demo: true,
                     ..Orchestrator::default()
                 },
@@ -303,7 +308,7 @@ fn configs(args: &DevArgs) -> anyhow::Result<Vec<Config>> {
 fn executable() -> String {
     let path = PathBuf::from(std::env::args_os().next().unwrap_or_else(|| "tripod".into()));
     let absolute = std::path::absolute(&path).ok().filter(|_| path.components().count() > 1);
-    shell_quote(absolute.unwrap_or(path).as_os_str().as_bytes())
+    shell_quote(absolute.unwrap_or(path))
 }
 
 /// Returns the startup message with endpoints and example commands. `tripod` runs this executable.
@@ -320,7 +325,7 @@ fn banner(args: &DevArgs, tripod: &str, kubeconfig: Option<&Path>) -> String {
             "Kubernetes API with simulated nodes (run 'tripod node' to add this machine):\n  \
              export KUBECONFIG={}\n  kubectl get nodes\n  \
              kubectl create deployment web --image=nginx --replicas=3\n\n",
-            std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).display()
+            shell_quote(std::path::absolute(path).unwrap_or_else(|_| path.to_owned()))
         ),
         None if !HAS_KUBERNETES => String::new(),
         None => "The Kubernetes API is disabled because its ports are in use; see the log.\n\n"

@@ -18,7 +18,7 @@ use super::{
     remote::{RemoteClient, environment},
     runtime,
 };
-use crate::output;
+use crate::{output, output::note};
 
 /// Interval between polls of `status --wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -96,7 +96,7 @@ pub(crate) fn rotate(command: RotateCommand) -> ExitCode {
 fn report(result: anyhow::Result<()>) -> ExitCode {
     result.map_or_else(
         |error| {
-            eprintln!("{error:#}");
+            note!("{error:#}");
             ExitCode::from(EXIT_FAILURE)
         },
         |()| ExitCode::SUCCESS,
@@ -180,7 +180,7 @@ async fn status(args: &ClusterArgs, wait_s: u32, key_file: Option<&Path>) -> any
             bail!(problem);
         }
         if problem != shown {
-            eprintln!("waiting: {problem}");
+            note!("waiting: {problem}");
             shown = problem;
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -34,6 +34,8 @@ enum Kind {
     Uint,
     Uint32,
     Int,
+    /// An integer, or a number with a unit.
+    Amount,
     Dur,
     Str,
     List,
@@ -103,8 +105,8 @@ pub(crate) enum FlagError {
     },
     #[error("invalid configuration in {path}: {reason}")]
     File { path: String, reason: String },
-    #[error("unknown setting {key:?} in {path}{hint}")]
-    UnknownKey { key: String, path: String, hint: Hint },
+    #[error("unknown setting {key:?} in {path}, line {line}{hint}")]
+    UnknownKey { key: String, line: u64, path: String, hint: Hint },
     #[error(transparent)]
     Config(#[from] ConfigError),
 }

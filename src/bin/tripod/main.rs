@@ -151,7 +151,7 @@ fn run(args: &[OsString]) -> ExitCode {
         match arg.into_string() {
             Ok(text) => utf8_args.push(text),
             Err(arg) => {
-                eprintln!("argument {} is not UTF-8", arg.display());
+                output::note!("argument {} is not UTF-8", arg.display());
                 return ExitCode::from(EXIT_USAGE);
             }
         }
@@ -180,7 +180,7 @@ fn run(args: &[OsString]) -> ExitCode {
         Some(Command::Bench(args)) => match bench::run(&args) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
-                eprintln!("{error:#}");
+                output::note!("{error:#}");
                 ExitCode::from(EXIT_FAILURE)
             }
         },

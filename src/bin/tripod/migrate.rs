@@ -20,7 +20,7 @@ use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, ValueEnum};
 use futures::future::join_all;
 use tokio::time::timeout;
-use tripod::config::duration;
+use tripod::{config::duration, etcd::proto::etcdserverpb::AlarmType};
 use tripod_storage::Rejected;
 
 use self::{follower::Follower, source::Source, target::Target};
@@ -72,6 +72,9 @@ struct MigrateArgs {
     /// How long a cutover may stop etcd's writes before it gives up and resumes them
     #[arg(long, default_value = "30s", value_parser = duration::parse, value_name = "TIME")]
     pause_timeout: Duration,
+    /// Leave etcd's v2 keys behind, which cannot be copied with their indexes
+    #[arg(long)]
+    without_v2: bool,
     #[command(
         flatten,
         next_help_heading = "The new cluster (also from ETCDCTL_* variables); --user is etcd's root user"
@@ -112,6 +115,7 @@ struct Migration {
     source_flags: GlobalFlags,
     target: Target,
     temp_dir: PathBuf,
+    without_v2: bool,
     /// The last line of progress, and its time.
     reported: RefCell<Option<(String, Instant)>>,
 }
@@ -125,6 +129,7 @@ impl Migration {
             from_key,
             from_user,
             temp_dir,
+            without_v2,
             mut global,
             ..
         } = args;
@@ -148,7 +153,14 @@ impl Migration {
         };
         source_flags.normalize_endpoints();
         let source = Client::new(&source_flags)?;
-        Ok(Self { source, source_flags, target, temp_dir, reported: RefCell::default() })
+        Ok(Self {
+            source,
+            source_flags,
+            target,
+            temp_dir,
+            without_v2,
+            reported: RefCell::default(),
+        })
     }
 
     /// Returns the cluster IDs of the source's endpoints that respond at once.
@@ -193,9 +205,37 @@ impl Migration {
         Ok(state.opened_at())
     }
 
+    /// Fails if the source has something that would be lost or doubtful in the copy.
+    async fn check_portable(&self) -> Result<()> {
+        let (alarms, state) =
+            (Source::connect(&self.source).await?.alarms().await?, self.target.state().await?);
+        ensure!(
+            alarms.iter().all(|it| it.alarm() != AlarmType::Corrupt || state.has_raised(it)),
+            "etcd has the alarm CORRUPT; resolve it, and run this again"
+        );
+        if self.without_v2 {
+            return Ok(());
+        }
+        let flags = &self.source_flags;
+        // Each member has its own --enable-v2.
+        let has_keys =
+            join_all(flags.endpoints.iter().map(|it| source::has_v2_keys(it, flags))).await;
+        ensure!(
+            !has_keys.iter().any(|it| matches!(it, Ok(true))),
+            "etcd has v2 keys, which are not copied; move them yourself (docs/runbooks/migration.md#v2-keys), \
+             and run this with --without-v2"
+        );
+        let answer = has_keys.into_iter().reduce(Result::or).expect("--from is required");
+        answer.map(drop).context(
+            "cannot ask etcd for v2 keys, which are not copied; if it has none, add --without-v2",
+        )
+    }
+
     /// Follows the source until the cutover, and then until it is stopped.
     async fn follow(&self) -> Result<()> {
-        self.check().await?;
+        if self.check().await?.is_none() {
+            self.check_portable().await?;
+        }
         let follow = async || {
             // etcd may have been stopped since.
             if let Some(revision) = self.target.state().await?.opened_at() {

@@ -1,39 +1,32 @@
 //! Lines and tables on standard output.
 
-use std::io::Write as _;
+use std::io::{self, IsTerminal, Write};
 
-pub(crate) use tripod::table::table;
+use tripod::text::printable;
+pub(crate) use tripod::{table::table, text::shell_quote};
 
-/// Quotes `word` for a POSIX shell, if necessary.
-pub(crate) fn shell_quote(word: &[u8]) -> String {
-    let is_safe = |byte: &u8| byte.is_ascii_alphanumeric() || b"/_-.,:=@+".contains(byte);
-    match std::str::from_utf8(word) {
-        Ok(text) if !text.is_empty() && word.iter().all(is_safe) => text.to_owned(),
-        Ok(text) => format!("'{}'", text.replace('\'', r"'\''")),
-        Err(_) => {
-            let octal: Vec<String> = word.iter().map(|byte| format!("\\{byte:03o}")).collect();
-            format!("\"$(printf '{}')\"", octal.concat())
-        }
+/// Writes and flushes `bytes`. They may come from other users, so a terminal gets them as plain text.
+pub(crate) fn write(mut out: impl Write + IsTerminal, bytes: &[u8]) -> io::Result<()> {
+    if out.is_terminal() {
+        out.write_all(printable(&String::from_utf8_lossy(bytes)).as_bytes())?;
+    } else {
+        out.write_all(bytes)?;
     }
+    out.flush()
 }
 
 /// Prints a line to stdout, ignoring errors such as a closed pipe.
 pub(crate) fn print_line(text: &str) {
-    let _ = writeln!(std::io::stdout(), "{text}");
+    let _ = write(io::stdout(), format!("{text}\n").as_bytes());
 }
 
-/// Prints progress or a warning. Unlike `eprintln!`, it does not panic if the terminal is gone.
+/// Prints progress, a warning or an error. It does not panic if the terminal is gone.
 pub(crate) fn print_progress(line: &str) {
-    let _ = writeln!(std::io::stderr(), "{line}");
+    let _ = write(io::stderr(), format!("{line}\n").as_bytes());
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn quotes_words_for_the_shell() {
-        assert_eq!(shell_quote(b"/srv/deploy-1"), "/srv/deploy-1");
-        assert_eq!(shell_quote(b"it's here"), r"'it'\''s here'");
-    }
+/// Like `eprintln!`, through [`print_progress`].
+macro_rules! note {
+    ($($format:tt)*) => { $crate::output::print_progress(&format!($($format)*)) };
 }
+pub(crate) use note;

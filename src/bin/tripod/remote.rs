@@ -1,7 +1,7 @@
 //! The gRPC client of all commands, configured by etcdctl's global flags or their variables.
 
 pub(crate) mod client;
-mod dial;
+pub(crate) mod dial;
 pub(crate) mod discover;
 pub(crate) mod error;
 pub(crate) mod flags;
@@ -21,7 +21,7 @@ use self::{
     error::Error,
     flags::{GlobalFlags, parse_with_globals},
 };
-use crate::{EXIT_FAILURE, EXIT_USAGE, runtime};
+use crate::{EXIT_FAILURE, EXIT_USAGE, output::note, runtime};
 
 /// Returns the variables of this process that are valid UTF-8, with `overrides` applied in order.
 pub(crate) fn environment(
@@ -47,7 +47,7 @@ pub(crate) fn run<T: Parser>(
     };
     let result = runtime().and_then(|runtime| runtime.block_on(Box::pin(command(parsed))));
     ExitCode::from(result.unwrap_or_else(|error| {
-        eprintln!("Error: {error:#}");
+        note!("Error: {error:#}");
         EXIT_FAILURE
     }))
 }

@@ -23,6 +23,7 @@ use super::{
     signals::{self, StopSignals},
     systemd, version,
 };
+use crate::output::note;
 
 /// Runs `serve` with the arguments that follow it. `bin_name` is the name shown in help.
 pub(crate) fn run(bin_name: &str, args: &[String]) -> ExitCode {
@@ -33,14 +34,14 @@ pub(crate) fn run(bin_name: &str, args: &[String]) -> ExitCode {
                 run_member(*config, &notices, args)
             }
             Err(reason) => {
-                eprintln!("{reason}");
+                note!("{reason}");
                 ExitCode::from(EXIT_USAGE)
             }
         },
         Ok(Parsed::Help) => print(&flags::usage(bin_name)),
         Ok(Parsed::Version) => print(&version::etcd_text()),
         Err(error) => {
-            eprintln!("{:#}\nRun '{bin_name} --help' for usage.", anyhow::Error::from(error));
+            note!("{:#}\nRun '{bin_name} --help' for usage.", anyhow::Error::from(error));
             ExitCode::from(EXIT_USAGE)
         }
     }
@@ -90,7 +91,7 @@ fn print(text: &str) -> ExitCode {
 
 fn run_member(config: Config, notices: &[Notice], args: &[String]) -> ExitCode {
     if let Err(error) = logging::init(config.log_level, config.log_format, &config.log_outputs) {
-        eprintln!("cannot open the log: {error}");
+        note!("cannot open the log: {error}");
         return ExitCode::from(EXIT_USAGE);
     }
     for Notice(text) in notices {

@@ -11,7 +11,7 @@ use std::{
 use serde_json::Value;
 use tripod::{server::Member, undo::kubernetes::AllocationKeys};
 
-use crate::EXIT_USAGE;
+use crate::{EXIT_USAGE, output::note};
 
 fn unsupported(what: &str) -> anyhow::Error {
     anyhow::anyhow!(
@@ -36,7 +36,7 @@ pub(crate) enum Command {
 }
 
 pub(crate) fn run(Command::Node(_args): Command) -> ExitCode {
-    eprintln!("{}", unsupported("this command"));
+    note!("{}", unsupported("this command"));
     ExitCode::from(EXIT_USAGE)
 }
 

@@ -12,13 +12,18 @@
 use std::net::{IpAddr, SocketAddr};
 
 use serde::Serialize;
+use serde_json::Map;
 
 use crate::{
     centers::planning::{
         backup,
         manifest::{Center, Manifest, Member},
+        pki::{SERVER_CERT_FILE, SERVER_KEY_FILE},
     },
-    config::{CenterMember, ClusterState},
+    config::{
+        CenterMember, ClusterState, Config,
+        input::{self, YamlError},
+    },
 };
 
 /// The client port, as in etcd.
@@ -60,7 +65,7 @@ const HEARTBEATS_PER_ELECTION: u64 = 10;
 pub struct Machine {
     /// Name of the member and of its directory.
     pub member: String,
-    /// The machine's IP address, and its host name if it has one.
+    /// The machine's IP address, its host name if it has one, and the names that clients use for all.
     pub hosts: Vec<String>,
     /// File names and contents.
     pub files: Vec<(&'static str, String)>,
@@ -135,8 +140,11 @@ pub fn machines(manifest: &Manifest, state: ClusterState) -> Vec<Machine> {
         if manifest.kubernetes {
             files.push((NODE_UNIT_FILE, node_unit(center, member)));
         }
-        let hosts =
-            [member.address.to_string()].into_iter().chain(member.host_name.clone()).collect();
+        let hosts = [member.address.to_string()]
+            .into_iter()
+            .chain(member.host_name.clone())
+            .chain(manifest.pki().names)
+            .collect();
         Machine { member: member.name.clone(), hosts, files }
     };
     manifest.members().map(machine).collect()
@@ -198,11 +206,11 @@ pub(crate) fn config(manifest: &Manifest, center: &Center, member: &Member) -> S
         heartbeat = heartbeat_ms(manifest),
         election = election_timeout_ms(manifest),
     );
-    if let Some(bytes) = manifest.quota_backend_bytes {
-        text += &format!("quota-backend-bytes: {bytes}\n");
+    if let Some(bytes) = &manifest.quota_backend_bytes {
+        text += &format!("quota-backend-bytes: {}\n", bytes.value);
     }
-    if let Some(bytes) = manifest.max_request_bytes {
-        text += &format!("max-request-bytes: {bytes}\n");
+    if let Some(bytes) = &manifest.max_request_bytes {
+        text += &format!("max-request-bytes: {}\n", bytes.value);
     }
     if let Some(bytes) = &manifest.memory_limit_bytes {
         text += &format!("memory-limit-bytes: {}\n", bytes.value);
@@ -231,7 +239,10 @@ pub(crate) fn config(manifest: &Manifest, center: &Center, member: &Member) -> S
             text += &format!("  encryption-key-file: {ENCRYPTION_KEY_FILE}\n");
         }
         if let Some(lifetime) = &manifest.kubernetes_certificate_lifetime {
-            text += &format!("  certificate-lifetime: {}\n", lifetime.value);
+            text += &format!(
+                "  certificate-lifetime: {}\n",
+                lifetime.value.split_whitespace().collect::<String>()
+            );
         }
         let pools: Vec<String> =
             manifest.pool_ranges().iter().map(|range| format!("\"{range}\"")).collect();
@@ -243,19 +254,37 @@ pub(crate) fn config(manifest: &Manifest, center: &Center, member: &Member) -> S
     text += &manifest.audit_log.render();
     if manifest.tls {
         text += "client-cert-roles: true\n";
-        for section in ["client-transport-security", "peer-transport-security"] {
+        let pki = manifest.pki();
+        if let Some(role) = pki.default_role {
+            text += &format!("client-cert-default-role: {role}\n");
+        }
+        let pair =
+            |prefix, cert, key| format!("  {prefix}cert-file: {cert}\n  {prefix}key-file: {key}\n");
+        let own = |prefix| pair(prefix, CERT_FILE, KEY_FILE);
+        let for_clients = match pki.has_server_certificate() {
+            true => pair("", SERVER_CERT_FILE, SERVER_KEY_FILE) + &own("client-"),
+            false => own(""),
+        };
+        for (port, files) in [("client", for_clients), ("peer", own(""))] {
             text += &format!(
-                "{section}:\n  cert-file: {CERT_FILE}\n  key-file: {KEY_FILE}\n  \
-                 trusted-ca-file: {CA_FILE}\n  client-cert-auth: true\n"
+                "{port}-transport-security:\n{files}  trusted-ca-file: {CA_FILE}\n  client-cert-auth: true\n"
             );
         }
     }
     manifest.add_settings(text)
 }
 
-/// Returns the keys and values of a configuration file.
-pub(crate) fn parse(config: &str) -> Result<serde_json::Map<String, serde_json::Value>, String> {
-    serde_saphyr::from_str(config).map_err(|error| error.to_string())
+/// Parses a configuration file.
+pub(crate) fn parse(text: &str) -> Result<Config, YamlError> {
+    // Through JSON, for which the binary has compiled both halves already.
+    let decode = |keys: Map<_, _>| serde_json::from_value::<Config>(keys.into());
+    let mut keys = Map::new();
+    for (line, key, value) in input::settings(text)? {
+        let invalid = |error| YamlError { line, message: format!("{key}: {error}") };
+        decode(Map::from_iter([(key.clone(), value.clone())])).map_err(invalid)?;
+        keys.insert(key, value);
+    }
+    Ok(decode(keys).expect("each key is valid"))
 }
 
 /// Renders the settings that are not empty as a section. JSON values are valid YAML.
@@ -278,7 +307,7 @@ pub fn node_arguments(center: &Center, member: &Member) -> Vec<String> {
     let Member { name, address, .. } = member;
     let node_ip = if address.is_ipv4() { format!("--node-ip {address}") } else { String::new() };
     let line = format!(
-        "node --kubeconfig {KUBECONFIG_FILE} --name {name} {node_ip} --seccomp-default \
+        "node --kubeconfig {KUBECONFIG_FILE} --name {name} {node_ip} \
          --label topology.kubernetes.io/region={} --label topology.kubernetes.io/zone={}",
         center.site, center.name
     );
@@ -331,7 +360,10 @@ fn unit(manifest: &Manifest, center: &Center, member: &Member) -> String {
 pub fn state_files(manifest: &Manifest) -> Vec<&'static str> {
     let tls = [CA_FILE, CERT_FILE, KEY_FILE].into_iter().filter(|_| manifest.tls);
     let backup = backup::files(manifest).into_iter().map(|(_, name)| name);
-    tls.chain(backup).chain([MANIFEST_FILE, CONFIG_FILE]).collect()
+    let server = [SERVER_CERT_FILE, SERVER_KEY_FILE]
+        .into_iter()
+        .filter(|_| manifest.pki().has_server_certificate());
+    tls.chain(server).chain(backup).chain([MANIFEST_FILE, CONFIG_FILE]).collect()
 }
 
 fn install(manifest: &Manifest, member: &Member) -> String {
@@ -392,7 +424,6 @@ mod tests {
         assert!(config.contains("  pod-security-level: baseline\n"), "{config}");
         let zone = "--label topology.kubernetes.io/zone=recovery\n";
         assert!(file(machine, NODE_UNIT_FILE).contains(zone));
-        assert!(file(machine, NODE_UNIT_FILE).contains(" --seccomp-default "));
         let order = "\nAfter=network-online.target\n";
         assert!(file(machine, NODE_UNIT_FILE).contains(order), "must not wait for the member");
         assert!(file(machine, INSTALL_FILE).contains("units='tripod tripod-node'\n"));

@@ -74,6 +74,6 @@ else
 fi
 rm /run/tripod.restart-required
 [ "$mode" = --no-wait ] ||
-  timeout 120 sh -c 'until [ "$(systemctl show -P StatusText tripod)" = serving ]; do sleep 0.2; done' ||
+  timeout 120 sh -c 'until [ "$(systemctl show -p StatusText tripod)" = StatusText=serving ]; do sleep 0.2; done' ||
   fail "tripod does not serve; do not restart other members, and see 'systemctl status tripod'." \
     "If the whole cluster is down, install with --no-wait"

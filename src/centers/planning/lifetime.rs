@@ -10,7 +10,7 @@ const DAY_S: i64 = 24 * 3600;
 const LIFETIME_S_MIN: i64 = 5;
 const LIFETIME_S_MAX: i64 = 36_500 * DAY_S;
 
-/// A number of days, such as `730d`, or a Go duration, such as `12h` or `90s`.
+/// A duration such as `730d`, `12h` or `90s`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Lifetime {
@@ -28,10 +28,7 @@ impl FromStr for Lifetime {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let seconds = match text.strip_suffix('d') {
-            Some(days) => days.parse::<i64>().ok().and_then(|days| days.checked_mul(DAY_S)),
-            None => duration::parse(text).ok().and_then(|time| time.as_secs().try_into().ok()),
-        };
+        let seconds = duration::parse(text).ok().and_then(|time| time.as_secs().try_into().ok());
         let seconds = seconds.filter(|seconds| (LIFETIME_S_MIN..=LIFETIME_S_MAX).contains(seconds));
         seconds.map(|seconds| Self { seconds }).ok_or_else(|| {
             format!("invalid lifetime {text:?}: use 5s to 36500d, such as 730d, 12h or 90s")

@@ -9,21 +9,21 @@ mod sites;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt, fs,
-    io::{self, Read as _},
+    fmt, io,
     net::IpAddr,
+    num::{NonZeroU32, NonZeroU64},
     path::{Path, PathBuf},
 };
 
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 use serde_saphyr::{Location, Spanned};
 use tripod_storage::version::{FORMAT_VERSION_MAX, FORMAT_VERSION_MIN, FormatVersion};
 
 pub use self::hosts::Member;
 use crate::{
-    centers::planning::{durability::majority, lifetime::Lifetime},
-    config::{Backup, ConfigError, Oidc, Orchestrator, PoolRange},
+    centers::planning::{durability::majority, lifetime::Lifetime, pki::Pki},
+    config::{Backup, ConfigError, Oidc, Orchestrator, PoolRange, input},
     durability::{Durability, WhenSiteLost},
 };
 
@@ -42,8 +42,6 @@ pub const BROWSER_DIR: &str = "browser";
 const NAME_BYTES_MAX: usize = 63;
 /// Maximum number of members. More would slow down writes for little benefit.
 const MEMBERS_MAX: usize = 15;
-/// Maximum size of a manifest file. A typical one is a few kilobytes.
-const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of centers.
 const CENTERS_MAX: usize = 9;
 
@@ -75,29 +73,32 @@ pub struct Manifest {
     #[schemars(with = "Option<FormatVersion>")]
     pub cluster_version_max: Option<Spanned<FormatVersion>>,
     /// Default write durability: `quorum`, or `site` to also wait for the remote site.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "durability")]
     #[schemars(with = "Option<Durability>")]
     pub durability: Option<Spanned<Durability>>,
     /// How site-durable writes behave while the remote site is unavailable.
     #[serde(default)]
+    #[serde(deserialize_with = "input::word")]
     pub when_site_lost: WhenSiteLost,
     /// Scheduled backups. `render` copies the S3 files from this machine to the members.
     #[serde(default)]
     #[schemars(with = "Option<Backup>")]
     pub backup: Option<Spanned<Backup>>,
-    /// Storage quota in bytes. The default is 2 GiB.
-    #[serde(default)]
-    pub quota_backend_bytes: Option<std::num::NonZeroU64>,
-    /// Maximum size of a client request in bytes, up to 10 MiB. The default is 1.5 MiB.
-    #[serde(default)]
-    pub max_request_bytes: Option<std::num::NonZeroU32>,
+    /// Storage quota, such as `8GiB`. The default is 2 GiB.
+    #[serde(default, deserialize_with = "size")]
+    #[schemars(with = "Option<Amount>")]
+    pub quota_backend_bytes: Option<Spanned<NonZeroU64>>,
+    /// Maximum size of a client request, up to 10 MiB. The default is 1.5 MiB.
+    #[serde(default, deserialize_with = "size")]
+    #[schemars(with = "Option<Amount>")]
+    pub max_request_bytes: Option<Spanned<NonZeroU32>>,
     /// Maximum number of keys that a request deletes or a lease holds. The default is 250,000, and 0
     /// means no limit.
     #[serde(default)]
     pub max_delete_keys: Option<u32>,
     /// Memory that each member may use, at least 256 MiB. The default is that of its cgroup or machine.
-    #[serde(default)]
-    #[schemars(with = "Option<u64>")]
+    #[serde(default, deserialize_with = "size")]
+    #[schemars(with = "Option<Amount>")]
     pub memory_limit_bytes: Option<Spanned<u64>>,
     /// Serves the Kubernetes API on every member and runs a node agent on every machine.
     #[serde(default)]
@@ -107,6 +108,7 @@ pub struct Manifest {
     pub encryption: bool,
     /// The Pod Security level of unlabeled namespaces other than `kube-system`.
     #[serde(default)]
+    #[serde(deserialize_with = "input::word")]
     pub pod_security: PodSecurity,
     /// Lifetime of the certificates that the Kubernetes CAs issue, such as `720h`. The default is a
     /// year.
@@ -128,6 +130,19 @@ pub struct Manifest {
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     pub certificate_lifetime: Lifetime,
+    /// Certificates that clients have or trust already.
+    #[serde(default)]
+    #[schemars(with = "Option<Pki>")]
+    pub(super) pki: Option<Spanned<Pki>>,
+}
+
+/// A number, or one with a unit, such as `8GiB` or `30ms`.
+#[derive(JsonSchema)]
+#[schemars(untagged)]
+#[expect(dead_code, reason = "only its schema is used")]
+enum Amount {
+    Number(f64),
+    WithUnit(String),
 }
 
 fn default_encryption() -> bool {
@@ -163,6 +178,7 @@ pub struct Center {
     pub site: String,
     /// The center's role, which determines leader preference. The default is `production`.
     #[serde(default)]
+    #[serde(deserialize_with = "input::word")]
     pub role: Role,
     /// The members in this center.
     #[schemars(with = "Vec<hosts::MemberFields>")]
@@ -178,6 +194,7 @@ pub struct Center {
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct LoadBalancer {
     /// How packets for the addresses reach the center's nodes.
+    #[serde(deserialize_with = "input::word")]
     pub mode: LoadBalancerMode,
     /// Unused IPv4 addresses: ranges such as `10.0.0.8-10.0.0.15`, CIDRs or single addresses.
     pub addresses: Vec<String>,
@@ -225,10 +242,16 @@ pub enum Role {
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct RoundTrips {
     /// Between two machines of a center.
+    #[serde(deserialize_with = "input::time::<1, _, _>")]
+    #[schemars(with = "Amount")]
     pub within_center: f64,
     /// Between two centers of a site.
+    #[serde(deserialize_with = "input::time::<1, _, _>")]
+    #[schemars(with = "Amount")]
     pub within_site: f64,
     /// Between two sites.
+    #[serde(deserialize_with = "input::time::<1, _, _>")]
+    #[schemars(with = "Amount")]
     pub between_sites: f64,
 }
 
@@ -282,11 +305,14 @@ impl Manifest {
     /// Also returns the text, with the addresses of its host names.
     fn load(text: &str, resolver: hosts::Resolver<'_>) -> Result<(Self, String), ManifestError> {
         let (text, known) = hosts::split(text)?;
-        let mut manifest: Self = serde_saphyr::from_str(text).map_err(|error| {
-            let plain = error.without_snippet();
-            let line = plain.location().map_or(0, |location| location.line());
-            ManifestError { line, message: strip_location(&plain.to_string()) }
-        })?;
+        let manifest: Option<Self> = input::yaml(text)
+            .map_err(|input::YamlError { line, message }| ManifestError { line, message })?;
+        let Some(mut manifest) = manifest else {
+            return Err(ManifestError {
+                line: 1,
+                message: "it is empty; see 'tripod center schema'".into(),
+            });
+        };
         if let [Spanned { value: center, .. }] = &mut manifest.centers[..]
             && center.site.is_empty()
         {
@@ -303,7 +329,7 @@ impl Manifest {
         Ok((manifest, text))
     }
 
-    /// Reads, parses and validates a manifest file of up to 1 MiB. Blocks while it resolves host names.
+    /// Reads, parses and validates a manifest file of up to 4 MiB. Blocks while it resolves host names.
     ///
     /// # Errors
     /// See [`ReadManifestError`].
@@ -314,8 +340,8 @@ impl Manifest {
     /// Like [`Manifest::read`], but also returns the file's text, with the addresses of its host names.
     #[doc(hidden)]
     pub fn read_with_text(path: &Path) -> Result<(Self, String), ReadManifestError> {
-        let text =
-            read_text(path).map_err(|error| ReadManifestError::Io(path.to_owned(), error))?;
+        let text = crate::text::read(path)
+            .map_err(|error| ReadManifestError::Io(path.to_owned(), error))?;
         let loaded = Self::load(&text, &hosts::look_up);
         loaded.map_err(|error| ReadManifestError::Invalid(path.to_owned(), error))
     }
@@ -337,6 +363,13 @@ impl Manifest {
     #[must_use]
     pub fn is_encrypted(&self) -> bool {
         self.kubernetes && self.encryption
+    }
+
+    /// Returns the `pki` section, or an empty one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn pki(&self) -> Pki {
+        self.pki.as_ref().map(|pki| pki.value.clone()).unwrap_or_default()
     }
 
     /// Returns all centers in file order.
@@ -483,6 +516,7 @@ impl Manifest {
         if production.is_none() {
             return invalid(root, "no center has the role production: exactly one must");
         }
+        self.validate_sites()?;
         if let Some(Spanned { value: Durability::Site, referenced: location, .. }) =
             &self.durability
             && self.sites().len() < 2
@@ -510,6 +544,11 @@ impl Manifest {
                 Err("it requires kubernetes: true".into())
             };
             checked.or_else(|reason| invalid(*location, format!("oidc: {reason}")))?;
+        }
+        if let Some(Spanned { value, referenced: location, .. }) = &self.pki {
+            let checked =
+                if self.tls { value.validate() } else { Err("it requires tls: true".into()) };
+            checked.or_else(|reason| invalid(*location, format!("pki: {reason}")))?;
         }
         self.validate_pools()
     }
@@ -540,13 +579,25 @@ impl Manifest {
     }
 }
 
-/// Reads a manifest or a configuration file.
-pub(crate) fn read_text(path: &Path) -> io::Result<String> {
-    let text = io::read_to_string(fs::File::open(path)?.take(FILE_BYTES_MAX + 1))?;
-    if text.len() as u64 > FILE_BYTES_MAX {
-        return Err(io::Error::other(format!("it exceeds the limit of {FILE_BYTES_MAX} bytes")));
-    }
-    Ok(text)
+/// Reads an optional size, with its line.
+fn size<'de, D: Deserializer<'de>, T: DeserializeOwned>(
+    deserializer: D,
+) -> Result<Option<Spanned<T>>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(bound = "T: DeserializeOwned")]
+    struct Size<T>(#[serde(deserialize_with = "input::size")] T);
+    let size = Option::<Spanned<Size<T>>>::deserialize(deserializer)?;
+    Ok(size.map(|it| Spanned::new(it.value.0, it.referenced, it.defined)))
+}
+
+/// Reads an optional durability, with its line.
+fn durability<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Spanned<Durability>>, D::Error> {
+    #[derive(Deserialize)]
+    struct Level(#[serde(deserialize_with = "input::word")] Durability);
+    let level = Option::<Spanned<Level>>::deserialize(deserializer)?;
+    Ok(level.map(|it| Spanned::new(it.value.0, it.referenced, it.defined)))
 }
 
 fn validate_backup(backup: &Backup) -> Result<(), String> {
@@ -581,21 +632,41 @@ fn validate_name(subject: &str, name: &str, location: Location) -> Result<(), Ma
     invalid(location, format!("{name:?} is not a valid name for {subject}: use {rule}"))
 }
 
-/// Strips the trailing location from a parser error, since [`ManifestError`] prints it first.
-fn strip_location(text: &str) -> String {
-    let text = text.lines().next().unwrap_or_default();
-    let text = text.split(" at line ").next().unwrap_or(text);
-    // Drop the hint meant for users of the YAML library.
-    let text = text.split(", set DuplicateKeyPolicy").next().unwrap_or(text);
-    text.strip_prefix("error: ").unwrap_or(text).to_owned()
-}
-
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
 
     /// The example manifest from the documentation.
     pub(crate) const EXAMPLE: &str = include_str!("../../../examples/three-center/city.yaml");
+
+    /// The example with all its centers in one site.
+    pub(crate) fn one_site() -> String {
+        EXAMPLE
+            .replace("beijing", "shanghai")
+            .replace("role: remote-recovery", "role: local-recovery")
+    }
+
+    #[test]
+    fn other_spellings_render_the_same_files() {
+        let render = |text: &str| {
+            super::super::deploy::machines(&Manifest::parse(text).unwrap(), Default::default())
+        };
+        let clean = format!(
+            "{EXAMPLE}durability: site\nquota-backend-bytes: 8589934592\nbackup: {{target: /b, keep-for: 720h}}\n"
+        );
+        let mut typed = format!("\u{feff}---\n{clean}---\n");
+        for (old, new) in [
+            ("role: production", "role: Production"),
+            ("durability: site", "durability: SITE"),
+            ("between-sites: 30", "between-sites: 30ms"),
+            ("8589934592", "8GiB"),
+            ("720h", "30d"),
+        ] {
+            assert!(typed.contains(old), "{old}");
+            typed = typed.replace(old, new);
+        }
+        assert_eq!(render(&typed), render(&clean));
+    }
 
     #[test]
     fn parses_example_manifest() {
@@ -623,7 +694,7 @@ pub(crate) mod tests {
     fn rejects_invalid_manifest_with_line_number() {
         let line_of =
             |text: &str| EXAMPLE.lines().position(|line| line.contains(text)).unwrap() + 1;
-        let cases: [(&str, &str, &str, &str); 14] = [
+        let cases: [(&str, &str, &str, &str); 18] = [
             (
                 "cluster: city",
                 "cluster: City",
@@ -646,6 +717,15 @@ pub(crate) mod tests {
             ("role: production", "role: local-recovery", "cluster: city", "no center has the role"),
             ("within-site: 1", "within-site: 90", "within-center", "must satisfy"),
             ("within-site: 1", "within-site: -1", "within-center", "-1 is not a valid"),
+            ("name: p2", "name: ", "name: p2", "null"),
+            ("between-sites: 30", "between-sites: 30 mms", "between-sites", "a number and a unit"),
+            (
+                "site: shanghai",
+                "site: shangai",
+                "name: recovery",
+                "is in site shanghai, but production is in shangai",
+            ),
+            ("site: beijing", "site: shanghai", "name: remote", "is in the site of production"),
             ("learner: true", "lerner: true", "name: r2", "lerner"),
             ("cluster: city", "clustre: city", "cluster: city", "clustre"),
         ];
@@ -655,7 +735,7 @@ pub(crate) mod tests {
             let distance = error.line.abs_diff(line_of(anchor) as u64);
             assert!(distance <= 1, "{new}: {error}, not at {}", line_of(anchor));
         }
-        let one_site = EXAMPLE.replace("beijing", "shanghai") + "\ndurability: site\n";
+        let one_site = one_site() + "\ndurability: site\n";
         let error = Manifest::parse(&one_site).unwrap_err();
         assert_eq!(error.line, one_site.lines().count() as u64, "{error}");
         assert!(Manifest::parse("").is_err());

@@ -29,7 +29,7 @@ pub trait HealthSource: 'static {
     /// Checks that a serializable read succeeds.
     fn serializable_read(&self) -> LocalBoxFuture<'static, Result<(), Status>>;
 
-    /// Returns whether this member is a learner.
+    /// Returns whether this member is a learner that rejects writes.
     fn is_learner(&self) -> bool;
 
     /// Returns why encryption at rest keeps the Kubernetes API from starting.

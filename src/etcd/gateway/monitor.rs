@@ -3,12 +3,12 @@
 use std::rc::Rc;
 
 use futures::future::LocalBoxFuture;
-use hyper::{Request, Response, StatusCode, header};
+use hyper::{Request, Response, StatusCode};
 
 use super::{HealthSource, Observer, health, observe, response};
 use crate::net::transport::service::{CallContext, HttpBody, HttpHandler};
 
-/// Serves only metrics and health. As in etcd, responses have no CORS headers.
+/// Serves only metrics and health.
 #[derive(Clone)]
 pub struct MetricsHandler {
     health: Rc<dyn HealthSource>,
@@ -23,22 +23,14 @@ impl MetricsHandler {
 
     async fn serve(self, request: Request<HttpBody>) -> Response<HttpBody> {
         let (method, uri) = (request.method(), request.uri());
-        let mut response = match uri.path() {
+        match uri.path() {
             "/metrics" => observe::metrics(&*self.observer, request.headers()).await,
             "/health" => health::health(method, uri, &*self.health).await,
             path => match health::Probe::find(path) {
                 Some(probe) => probe.serve(method, uri, &*self.health).await,
                 None => response::text(StatusCode::NOT_FOUND, "404 page not found"),
             },
-        };
-        for name in [
-            header::ACCESS_CONTROL_ALLOW_ORIGIN,
-            header::ACCESS_CONTROL_ALLOW_METHODS,
-            header::ACCESS_CONTROL_ALLOW_HEADERS,
-        ] {
-            response.headers_mut().remove(name);
         }
-        response
     }
 }
 

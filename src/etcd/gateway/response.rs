@@ -30,21 +30,11 @@ fn never(error: Infallible) -> io::Error {
     match error {}
 }
 
-/// Builds a response with the CORS headers.
+/// Builds a response without headers.
 pub(in crate::etcd) fn with_body(status: StatusCode, body: HttpBody) -> Response<HttpBody> {
-    let mut headers = HeaderMap::with_capacity(HEADERS_MAX);
-    headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"));
-    headers.insert(
-        header::ACCESS_CONTROL_ALLOW_METHODS,
-        HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"),
-    );
-    headers.insert(
-        header::ACCESS_CONTROL_ALLOW_HEADERS,
-        HeaderValue::from_static("accept, content-type, authorization"),
-    );
     let mut response = Response::new(body);
     *response.status_mut() = status;
-    *response.headers_mut() = headers;
+    *response.headers_mut() = HeaderMap::with_capacity(HEADERS_MAX);
     response
 }
 

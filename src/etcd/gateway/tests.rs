@@ -343,13 +343,6 @@ fn unknown_paths_and_methods_match_etcd() {
             assert_eq!(nosniff, error.then_some("nosniff"), "{method} {path}");
             let content_type = header(&response, "content-type");
             assert_eq!(content_type, error.then_some("text/plain; charset=utf-8"), "{path}");
-            for (name, value) in [
-                ("access-control-allow-origin", "*"),
-                ("access-control-allow-methods", "POST, GET, OPTIONS, PUT, DELETE"),
-                ("access-control-allow-headers", "accept, content-type, authorization"),
-            ] {
-                assert_eq!(header(&response, name), Some(value));
-            }
             let only_get = status == 405 && !path.starts_with("/v3/");
             assert_eq!(header(&response, "allow"), only_get.then_some("GET"), "{method} {path}");
             assert_eq!(text(response).await, body, "{method} {path}");

@@ -1,7 +1,4 @@
 //! WebSocket upgrades for paths under `/v3/`.
-//!
-//! Browsers do not apply CORS to WebSockets, so the server rejects handshakes from origins that
-//! `--cors` does not allow.
 
 use hyper::{
     Request, Response, StatusCode,
@@ -9,7 +6,7 @@ use hyper::{
 };
 
 use super::{
-    Gateway, access,
+    Gateway,
     path::{self, Target},
     response,
 };
@@ -39,9 +36,6 @@ impl Gateway {
 
     fn upgrade(&self, request: &Request<HttpBody>, context: &CallContext) -> Response<HttpBody> {
         if let Some(rejection) = self.reject_common_name(context) {
-            return rejection;
-        }
-        if let Some(rejection) = access::reject_origin(request.headers(), &self.config.cors) {
             return rejection;
         }
         let headers = match websocket::accept(request.method(), request.headers()) {

@@ -140,18 +140,23 @@ pub(super) async fn quota_list(
 
 pub(super) async fn migrate(
     client: &Client,
-    pb::MigrateRequest { checksum, index, count, data }: pb::MigrateRequest,
+    pb::MigrateRequest { checksum, index, count, data, hash_revision, bump_revision }: pb::MigrateRequest,
     _size: usize,
 ) -> Result<pb::MigrateResponse, Status> {
     let part = (count > 0).then_some(Part { checksum, index, count, data });
     let (head, status) = client.migrate(part).await?;
     let migration = status.migration.unwrap_or_default();
+    let hash = match hash_revision {
+        0 => None,
+        revision => Some(client.hash_as_source(revision, bump_revision).await?),
+    };
     Ok(pb::MigrateResponse {
         header: header(head),
         source_id: migration.source_id,
         fence: migration.fence,
         opened_at: migration.opened_at.unwrap_or(0),
-        compact_revision: status.compact_revision,
+        compact_revision: hash.map_or(status.compact_revision, |it| it.compact_revision),
+        hash: hash.map_or(0, |it| it.hash),
         auth_enabled: status.auth.enabled,
         auth_revision: status.auth.revision,
         part_bytes_max: status.part_bytes_max as u64,

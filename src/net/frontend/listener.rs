@@ -2,7 +2,7 @@
 
 use std::{
     io,
-    net::{SocketAddr, TcpListener},
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener},
     path::Path,
 };
 
@@ -52,7 +52,7 @@ fn bind_tcp(address: SocketAddr, count: usize, shared: bool) -> io::Result<Bound
     }
     let shared = shared || count > 1;
     let first = listen(address, shared)?;
-    let address = first.local_addr()?;
+    let address = SocketAddr::new(address.ip(), first.local_addr()?.port());
     let mut listeners = vec![socket::StdListener::Tcp(first)];
     for _ in 1..count {
         listeners.push(socket::StdListener::Tcp(listen(address, shared)?));
@@ -69,12 +69,21 @@ fn bind_unix(path: &Path, count: usize) -> io::Result<BoundListeners> {
     Ok(BoundListeners { address: None, guard: Some(guard), listeners })
 }
 
-/// Binds a non-blocking listener. `shared` sets `SO_REUSEPORT`.
+/// Binds a non-blocking listener. `shared` sets `SO_REUSEPORT`. As in etcd, `0.0.0.0` includes IPv6 if
+/// the host has it, so pass the addresses of peers through [`canonical`].
 ///
 /// # Errors
 /// Returns the underlying I/O error.
 pub(crate) fn listen(address: SocketAddr, shared: bool) -> io::Result<TcpListener> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+    let open = |domain| Socket::new(domain, Type::STREAM, Some(Protocol::TCP));
+    let (socket, address) =
+        match (address.ip() == Ipv4Addr::UNSPECIFIED).then(|| open(Domain::IPV6)) {
+            Some(Ok(socket)) => (socket, SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()))),
+            _ => (open(Domain::for_address(address))?, address),
+        };
+    if address.ip() == Ipv6Addr::UNSPECIFIED {
+        socket.set_only_v6(false)?;
+    }
     socket.set_nonblocking(true)?;
     socket.set_reuse_address(true)?; // allow a restart with connections in TIME_WAIT
     if shared {
@@ -83,6 +92,11 @@ pub(crate) fn listen(address: SocketAddr, shared: bool) -> io::Result<TcpListene
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     Ok(socket.into())
+}
+
+/// Returns an IPv4 address as such, also if a listener for both families has reported it.
+pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
 /// Returns a suggested fix for a bind error.

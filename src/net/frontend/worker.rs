@@ -380,7 +380,11 @@ async fn handshake(
             let client = session.client.take();
             let has_certificate = client.is_some();
             let certificate = client.filter(|_| tls.common_name_is_user).map(|cert_info| {
-                let CertInfo { common_name, organizations, .. } = cert_info;
+                let CertInfo { common_name, mut organizations, .. } = cert_info;
+                let role = tls.default_role.filter(|_| {
+                    crate::role::ClientRole::from_organizations(&organizations).is_none()
+                });
+                organizations.extend(role.map(|role| role.organization().to_owned()));
                 Rc::new(CertificateIdentity {
                     common_name,
                     organizations,

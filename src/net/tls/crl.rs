@@ -34,9 +34,10 @@ impl RevokedSerials {
 
     /// Parses all CRLs in `bytes`. Returns `None` if there are none or one is malformed.
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
-        let mut lists = CertificateRevocationListDer::pem_slice_iter(bytes)
-            .collect::<Result<Vec<_>, _>>()
-            .ok()?;
+        let mut lists =
+            CertificateRevocationListDer::pem_slice_iter(crate::text::pem(bytes).as_bytes())
+                .collect::<Result<Vec<_>, _>>()
+                .ok()?;
         if lists.is_empty() {
             lists.push(bytes.to_vec().into());
         }

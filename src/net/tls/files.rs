@@ -67,10 +67,14 @@ impl Files {
         fs::read(path).map_err(io)
     }
 
+    /// Reads a PEM file.
+    pub(super) fn pem(&self, path: &Path) -> Result<String, Error> {
+        Ok(crate::text::pem(&self.read(path)?))
+    }
+
     /// Reads all certificates from a PEM file, which must contain at least one.
     pub(super) fn certificates(&self, path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-        let bytes = self.read(path)?;
-        let list = CertificateDer::pem_slice_iter(&bytes)
+        let list = CertificateDer::pem_slice_iter(self.pem(path)?.as_bytes())
             .collect::<Result<Vec<_>, _>>()
             .map_err(|error| invalid_file(path, format!("invalid PEM certificate: {error}")))?;
         if list.is_empty() {
@@ -88,10 +92,10 @@ impl Files {
         provider: &CryptoProvider,
     ) -> Result<CertifiedKey, Error> {
         let chain = self.certificates(cert_file)?;
-        let bytes = self.read(key_file)?;
+        let keys = self.pem(key_file)?;
         let mut reason = "no unencrypted private key found in PEM file".to_owned();
         // Drop the underlying errors, which could leak key material.
-        for key in PrivateKeyDer::pem_slice_iter(&bytes).map_while(Result::ok) {
+        for key in PrivateKeyDer::pem_slice_iter(keys.as_bytes()).map_while(Result::ok) {
             let Ok(key) = provider.key_provider.load_private_key(key) else {
                 reason = format!(
                     "the key of the certificate in {} is not supported; use ECDSA P-256, P-384 or \

@@ -7,8 +7,9 @@ use std::{fs, path::Path};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
-    PKCS_ECDSA_P256_SHA256, RevokedCertParams, SerialNumber,
+    PKCS_ECDSA_P256_SHA256, RevokedCertParams, SerialNumber, SignatureAlgorithm,
 };
+use rustls::{SignatureScheme, sign::Signer};
 use time::OffsetDateTime;
 
 use super::{Error, files, suites};
@@ -69,9 +70,7 @@ impl CertKeyPair {
     /// Fails if a file is unreadable or invalid, or the key belongs to another certificate.
     pub fn read(cert_file: &Path, key_file: &Path) -> Result<Self, Error> {
         files::Files::DISK.certified_key(cert_file, key_file, &*suites::provider(&[])?)?;
-        let text = |path| {
-            files::Files::DISK.read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
-        };
+        let text = |path| files::Files::DISK.pem(path);
         Ok(Self { cert_pem: text(cert_file)?, key_pem: text(key_file)? })
     }
 
@@ -124,9 +123,57 @@ fn params(subject: &Subject) -> Result<CertificateParams, Error> {
     Ok(params)
 }
 
+/// The key of a CA. Unlike [`KeyPair`], it also takes PKCS #1 and SEC 1, as cfssl and kubeadm write them.
+struct CaKey {
+    signer: Box<dyn Signer>,
+    algorithm: &'static SignatureAlgorithm,
+    public: Vec<u8>,
+}
+
+impl CaKey {
+    fn load(pair: &CertKeyPair) -> Result<Self, Error> {
+        let mut files = files::Files::default();
+        let (cert, key) = (
+            files.hold("CA", pair.cert_pem.as_bytes()),
+            files.hold("CA key", pair.key_pem.as_bytes()),
+        );
+        let certified = files.certified_key(&cert, &key, &*suites::provider(&[])?)?;
+        let find = |(scheme, algorithm)| {
+            let (_, parsed) = x509_parser::parse_x509_certificate(certified.cert.first()?).ok()?;
+            let public = parsed.public_key().subject_public_key.data.to_vec();
+            Some(Self { signer: certified.key.choose_scheme(&[scheme])?, algorithm, public })
+        };
+        let algorithms = [
+            (SignatureScheme::ECDSA_NISTP256_SHA256, &PKCS_ECDSA_P256_SHA256),
+            (SignatureScheme::ECDSA_NISTP384_SHA384, &rcgen::PKCS_ECDSA_P384_SHA384),
+            (SignatureScheme::ED25519, &rcgen::PKCS_ED25519),
+            (SignatureScheme::RSA_PKCS1_SHA256, &rcgen::PKCS_RSA_SHA256),
+        ];
+        let unsupported =
+            || Error::Generate("a CA's key must be P-256, P-384, Ed25519 or RSA".to_owned());
+        algorithms.into_iter().find_map(find).ok_or_else(unsupported)
+    }
+}
+
+impl rcgen::PublicKeyData for CaKey {
+    fn der_bytes(&self) -> &[u8] {
+        &self.public
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        self.algorithm
+    }
+}
+
+impl rcgen::SigningKey for CaKey {
+    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
+        self.signer.sign(message).map_err(|_| rcgen::Error::RemoteKeyError)
+    }
+}
+
 /// A CA that issues certificates and CRLs.
 pub struct CertificateAuthority {
-    issuer: Issuer<'static, KeyPair>,
+    issuer: Issuer<'static, CaKey>,
     key_pair: CertKeyPair,
 }
 
@@ -152,7 +199,7 @@ impl CertificateAuthority {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(generate_error)?;
         let certificate = params.self_signed(&key).map_err(generate_error)?;
         let key_pair = CertKeyPair { cert_pem: certificate.pem(), key_pem: key.serialize_pem() };
-        Ok(Self { issuer: Issuer::new(params, key), key_pair })
+        Self::from_pair(key_pair)
     }
 
     /// Loads an existing CA.
@@ -160,22 +207,8 @@ impl CertificateAuthority {
     /// # Errors
     /// Returns [`Error::Io`] or [`Error::File`] if a file is unreadable or invalid.
     pub fn read(cert_file: &Path, key_file: &Path) -> Result<Self, Error> {
-        let text = |path: &Path| {
-            String::from_utf8(files::Files::DISK.read(path)?).map_err(|_| Error::File {
-                path: path.to_owned(),
-                reason: "not a PEM file".to_owned(),
-            })
-        };
-        let invalid_file = |path: &Path, reason: &str| Error::File {
-            path: path.to_owned(),
-            reason: reason.into(),
-        };
-        let key_pair = CertKeyPair { cert_pem: text(cert_file)?, key_pem: text(key_file)? };
-        let key = KeyPair::from_pem(&key_pair.key_pem)
-            .map_err(|_| invalid_file(key_file, "no supported private key found"))?;
-        let issuer = Issuer::from_ca_cert_pem(&key_pair.cert_pem, key)
-            .map_err(|_| invalid_file(cert_file, "no CA certificate found"))?;
-        Ok(Self { issuer, key_pair })
+        Self::from_pair(CertKeyPair::read(cert_file, key_file)?)
+            .map_err(|error| Error::File { path: cert_file.to_owned(), reason: error.to_string() })
     }
 
     /// Loads a CA from memory.
@@ -183,7 +216,7 @@ impl CertificateAuthority {
     /// # Errors
     /// Returns [`Error::Generate`] if the certificate or the key is invalid.
     pub fn from_pair(key_pair: CertKeyPair) -> Result<Self, Error> {
-        let key = KeyPair::from_pem(&key_pair.key_pem).map_err(generate_error)?;
+        let key = CaKey::load(&key_pair)?;
         let issuer = Issuer::from_ca_cert_pem(&key_pair.cert_pem, key).map_err(generate_error)?;
         Ok(Self { issuer, key_pair })
     }

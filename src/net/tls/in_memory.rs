@@ -14,6 +14,7 @@ use super::{
     Settings, alert, files, suites,
     verify::{PinnedCerts, ServerPolicy},
 };
+use crate::text;
 
 /// The server certificates to accept.
 #[derive(Clone, Copy, Debug)]
@@ -42,8 +43,9 @@ pub(crate) fn connector(
     };
     let policy = match roots {
         Roots::Pem(bundle) => {
-            let certificates: Vec<_> =
-                CertificateDer::pem_slice_iter(bundle).map_while(Result::ok).collect();
+            let certificates: Vec<_> = CertificateDer::pem_slice_iter(text::pem(bundle).as_bytes())
+                .map_while(Result::ok)
+                .collect();
             if certificates.is_empty() {
                 return Err(io::Error::other("the CA bundle holds no PEM certificate"));
             }
@@ -64,6 +66,7 @@ pub(crate) fn connector(
     let mut config = match identity {
         None => builder.with_no_client_auth(),
         Some((certificate, key)) => {
+            let [certificate, key] = [certificate, key].map(|it| text::pem(it.as_bytes()));
             let certificate =
                 CertificateDer::from_pem_slice(certificate.as_bytes()).map_err(io::Error::other)?;
             let key = PrivateKeyDer::from_pem_slice(key.as_bytes())

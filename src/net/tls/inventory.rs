@@ -42,6 +42,7 @@ impl CertificateStatus {
     /// Describes each certificate of a PEM bundle. Skips malformed ones.
     #[must_use]
     pub fn from_pem(name: &str, pem: &str) -> Vec<Self> {
+        let pem = crate::text::pem(pem.as_bytes());
         let certificates = CertificateDer::pem_slice_iter(pem.as_bytes()).map_while(Result::ok);
         certificates.filter_map(|der| Self::from_der(name, &der)).collect()
     }

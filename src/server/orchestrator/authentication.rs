@@ -31,7 +31,7 @@ fn load<T>(
     if path.as_os_str().is_empty() {
         return Ok(None);
     }
-    let parsed = fs::read_to_string(path).map_err(|error| error.to_string()).and_then(parse);
+    let parsed = crate::text::read(path).map_err(|error| error.to_string()).and_then(parse);
     parsed.map(Some).map_err(|it| start_error(&format!("read --{flag} {}", path.display()), it))
 }
 
@@ -52,7 +52,7 @@ pub(super) fn methods(config: &Config, network: &SystemNetwork) -> Result<Method
         Some(parsed) => Methods::new(parsed),
         None => oidc_methods(&config.oidc)?,
     };
-    load("token-auth-file", &settings.token_file, |it| methods.add_static_tokens(it.as_bytes()))?;
+    load("token-auth-file", &settings.token_file, |it| methods.add_static_tokens(&it))?;
     let flag = "authentication-token-webhook-config-file";
     methods.webhook =
         load(flag, &settings.webhook_config_file, |it| webhook(&it, settings, network))?;
@@ -85,11 +85,6 @@ fn oidc_methods(oidc: &Oidc) -> Result<Methods, StartError> {
     };
     let mut mappings = json!({ "username": { "claim": oidc.username_claim, "prefix": prefix } });
     if !oidc.groups_claim.is_empty() {
-        if oidc.groups_prefix.is_empty() {
-            tracing::warn!(
-                "the OIDC provider can name any group, including system:masters; set --oidc-groups-prefix"
-            );
-        }
         mappings["groups"] = json!({ "claim": oidc.groups_claim, "prefix": oidc.groups_prefix });
     }
     let rules = oidc.required_claims.iter().filter_map(|claim| claim.split_once('='));
@@ -140,7 +135,7 @@ fn webhook(
             ("", path) => fs::read(dir.join(path)).map_err(|it| format!("{field} {path}: {it}")),
             (data, _) => STANDARD.decode(data).map_err(|_| format!("{field}-data is not base64")),
         };
-        read.map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+        read.map(|bytes| crate::text::pem(&bytes))
     };
     let ca = content(&cluster, "certificate-authority")?;
     let (certificate, key) = (content(&user, "client-certificate")?, content(&user, "client-key")?);

@@ -22,7 +22,7 @@ use crate::{
             ACTION_PATH, CLUSTER_PATH, DIVERGENCE_PATH, DivergenceRequest, MEMBER_PATH, PATH_PREFIX,
         },
     },
-    etcd::gateway::{BODY_TIMEOUT, UI_DATA_PATH, serve_ui},
+    etcd::gateway::{BODY_TIMEOUT, BrowserAccess, UI_DATA_PATH, serve_ui},
     net::{
         frontend::{FrontendHandle, Handlers},
         transport::service::{CallContext, HttpBody, HttpHandler, NoServices},
@@ -97,7 +97,8 @@ pub(super) fn serve_standby(recovery: &Arc<Recovery>) -> Result<FrontendHandle, 
         services: Rc::new(NoServices("this member is not serving")),
         http: audit::with_audit(
             &recovery.audit_log,
-            Rc::new(Handler { recovery: Arc::clone(&recovery), member: None }),
+            BrowserAccess::from_config(&recovery.config)
+                .guard(Rc::new(Handler { recovery: Arc::clone(&recovery), member: None })),
         ),
         connections: Arc::default(),
     }))?)

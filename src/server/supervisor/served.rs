@@ -120,7 +120,7 @@ impl Served {
 }
 
 /// Returns the time in microseconds since 1970.
-pub(super) fn now_us(platform: &dyn Platform) -> u64 {
+pub(in crate::server) fn now_us(platform: &dyn Platform) -> u64 {
     platform.unix_time().as_micros().try_into().unwrap_or(0)
 }
 

@@ -18,7 +18,7 @@ use crate::{
     etcd::AuthTables,
     history::ChangeRef,
     lease::LeaseFeed,
-    migration::{Change, Migration, Part, STEP_BYTES_MAX, Step},
+    migration::{Change, Migration, Part, RESTORE_ID, STEP_BYTES_MAX, Step},
     mvcc::{FIRST_REVISION, entry::Version},
     types::Rev,
 };
@@ -39,8 +39,30 @@ const TTL_UNKNOWN: i64 = 0;
 /// never expire there either.
 const TTL_FOREVER_S: i64 = 9_000_000_000;
 
-fn check(holds: bool, reason: &str) -> Result<(), Rejected> {
+pub(crate) fn check(holds: bool, reason: &str) -> Result<(), Rejected> {
     if holds { Ok(()) } else { Err(Rejected::Migration { reason: reason.to_owned() }) }
+}
+
+/// Checks that a store can hold a key and its value.
+pub(crate) fn check_pair(key: &[u8], value: &[u8]) -> Result<(), Rejected> {
+    check(
+        key.len() + value.len() <= PAIR_BYTES_MAX,
+        "a value exceeds 10 MiB; delete its key at the source, and compact",
+    )
+}
+
+/// Converts the source's users and roles, if a store can hold them.
+pub(crate) fn check_users(tables: &AuthTables) -> Result<Auth, Rejected> {
+    let sizes: BTreeMap<_, _> =
+        tables.roles.iter().map(|it| (&it.name[..], it.permissions.len())).collect();
+    let grants = tables.users.iter().flat_map(|user| &user.roles);
+    let granted: usize = grants.filter_map(|role| sizes.get(role.as_bytes())).sum();
+    check(granted <= GRANTED_MAX, "the users have too many permissions; grant prefixes instead")?;
+    check(tables.revision < COUNTER_MAX.cast_unsigned(), "the auth revision is too high")?;
+    let reason = "the name of a user or role is not UTF-8".to_owned();
+    let auth = Auth::from_backend(tables).ok_or(Rejected::Migration { reason })?;
+    check(auth.bytes() <= AUTH_BYTES_MAX, "users and roles exceed 64 MiB; delete unused ones")?;
+    Ok(auth)
 }
 
 impl StateMachine {
@@ -54,6 +76,29 @@ impl StateMachine {
     #[must_use]
     pub fn is_migrating(&self) -> bool {
         self.migration().is_some_and(|migration| migration.opened_at.is_none())
+    }
+
+    /// Returns whether the store is restored, and has not been opened. See [`RESTORE_ID`].
+    pub(super) fn is_restoring(&self) -> bool {
+        self.is_migrating() && self.migration().is_some_and(|it| it.source_id == RESTORE_ID)
+    }
+
+    /// Returns the next step that opens a restored store at revision `floor` or above, or `None` if it
+    /// is open. Any number of members may propose theirs.
+    #[must_use]
+    pub fn restore_step(&self, floor: Revision) -> Option<Step> {
+        let (revision, fence) =
+            (self.store.revision, self.migration().filter(|_| self.is_restoring())?.fence);
+        if revision < floor {
+            return Some(Step::Changes {
+                after: revision,
+                changes: Vec::new(),
+                compact_revision: floor,
+            });
+        }
+        let leases = self.leases().into_iter().map(|it| (it.id, it.ttl_s.clamp(1, TTL_FOREVER_S)));
+        let auth = (self.auth.revision(), self.auth.is_enabled());
+        Some(Step::Open { fence, revision, auth, term: 0, leases: leases.collect() })
     }
 
     /// Returns [`Migration::term_offset`] in a form that can be read without the lock.
@@ -154,10 +199,7 @@ impl StateMachine {
                 && (kv.version == 0
                     || kv.version > 0 && (1..=rev.main).contains(&kv.create_revision));
             check(is_valid, "a change is malformed or out of order")?;
-            check(
-                kv.key.len() + kv.value.len() <= PAIR_BYTES_MAX,
-                "a value exceeds 10 MiB; delete its key at the source, and compact",
-            )?;
+            check_pair(&kv.key, &kv.value)?;
         }
         check(compact_revision < COUNTER_MAX, "the compact revision is too high")?;
         changes.iter().for_each(|change| self.append_change(change));
@@ -197,19 +239,7 @@ impl StateMachine {
     }
 
     fn replace_users(&mut self, tables: &AuthTables) -> Result<(), Rejected> {
-        let sizes: BTreeMap<_, _> =
-            tables.roles.iter().map(|it| (&it.name[..], it.permissions.len())).collect();
-        let grants = tables.users.iter().flat_map(|user| &user.roles);
-        let granted: usize = grants.filter_map(|role| sizes.get(role.as_bytes())).sum();
-        check(
-            granted <= GRANTED_MAX,
-            "the users have too many permissions; grant prefixes instead",
-        )?;
-        check(tables.revision < COUNTER_MAX.cast_unsigned(), "the auth revision is too high")?;
-        let Some(auth) = Auth::from_backend(tables) else {
-            return check(false, "the name of a user or role is not UTF-8");
-        };
-        check(auth.bytes() <= AUTH_BYTES_MAX, "users and roles exceed 64 MiB; delete unused ones")?;
+        let auth = check_users(tables)?;
         let (old, new) = (self.auth.rows(), auth.rows());
         if old != new {
             old.into_iter().for_each(|(key, _)| self.tables.set(key, None));

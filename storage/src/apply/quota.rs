@@ -159,6 +159,7 @@ impl StateMachine {
                 v2::Change::Write(write) => return (self.v2.cost_bytes(write), true),
                 v2::Change::Expire { .. } => 0,
             },
+            Command::Migrate(_) if self.is_restoring() => return (0, false),
             Command::Put(put) => self.copied_bytes(ledger, put),
             Command::Txn(txn) => self.txn_copied_bytes(ledger, txn),
             _ => 0,

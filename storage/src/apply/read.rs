@@ -39,6 +39,11 @@ pub struct HashKv {
 }
 
 impl HashKv {
+    /// Hashes like an etcd that was once restored with a bump to `revision`. Call it before any step.
+    pub fn include_bump(&mut self, revision: Revision) {
+        self.state.include_bump(revision);
+    }
+
     /// Hashes up to `changes_max` more changes. `machine` must be the one that started the hash,
     /// and may change between steps. Returns `(hash, hashed revision, compact revision)` when done.
     ///

@@ -198,6 +198,7 @@ impl DiskEngine {
         let options = WalOptions {
             segment_bytes: sizes.segment_bytes,
             preallocation: Preallocation::Reserved,
+            keeps_dropped: false,
         };
         let mut replay = Replay::default();
         let log = Wal::open_with_visitor(

@@ -15,16 +15,17 @@ use crate::{
     auth::Auth,
     bbolt::{self, Reader, Source},
     codec,
-    command::AlarmKind,
+    command::{AlarmKind, Command},
     engine::{Engine, WriteBatch},
     history::{BlockBuilder, ChangeRef, History},
     keys::{self, rev_key},
+    migration::{Migration, RESTORE_ID},
     mvcc::{FIRST_REVISION, NEVER_COMPACTED},
     quota::Quotas,
     snapshot::{mark_complete, mark_incomplete},
     types::Rev,
     v2::{ExportedNode, FIRST_INDEX, Tree, counters_without_history},
-    version::{FORMAT_VERSION_MIN, VERSION_MEMBER_ID},
+    version::{FORMAT_VERSION_MIN, FormatVersion, VERSION_MEMBER_ID},
 };
 
 /// Approximate size of a write batch.
@@ -167,8 +168,7 @@ fn import_extension<S: Source>(
 ) -> Result<u64, ImportError> {
     let Some(origin) = read_origin(reader)? else { return Ok(0) };
     if origin.cluster_version > FORMAT_VERSION_MIN {
-        let attributes = (origin.cluster_version.to_string(), Vec::<String>::new());
-        rows.put(keys::member_key(VERSION_MEMBER_ID), codec::encode(&attributes))?;
+        rows.put(keys::member_key(VERSION_MEMBER_ID), version_row(origin.cluster_version))?;
     }
     let mut quotas = Quotas::default();
     reader.pairs(bucket::TRIPOD_QUOTAS, |_, row| {
@@ -192,6 +192,28 @@ fn import_extension<S: Source>(
         rows.put(key, row).map(|()| true)
     })?;
     Ok(count)
+}
+
+/// Makes an imported store reject its clients until it is opened. See [`RESTORE_ID`].
+///
+/// # Errors
+/// Same as [`import`].
+pub fn mark_restoring<S: Source>(
+    reader: &Reader<S>,
+    engine: &dyn Engine,
+) -> Result<(), ImportError> {
+    let needed = Command::Migrate(Box::default()).min_cluster_version();
+    let version = read_origin(reader)?.map_or(needed, |origin| origin.cluster_version.max(needed));
+    let migration = Migration { source_id: RESTORE_ID, ..Migration::default() };
+    let mut batch = WriteBatch::default();
+    batch.put(keys::member_key(VERSION_MEMBER_ID), version_row(version));
+    batch.put(keys::MIGRATION_ROW.to_vec(), codec::encode(&migration));
+    engine.write(batch)?;
+    Ok(engine.sync()?)
+}
+
+fn version_row(version: FormatVersion) -> Vec<u8> {
+    codec::encode(&(version.to_string(), Vec::<String>::new()))
 }
 
 /// Durably removes the alarms that [`import`] took from `reader`, and returns their kinds.

@@ -8,11 +8,14 @@ pub struct WalOptions {
     pub segment_bytes: u64,
     /// How segments are preallocated.
     pub preallocation: Preallocation,
+    /// Whether recovery keeps the records that it drops from the tail, and logs that. A log that can be
+    /// refilled from another has no need to.
+    pub keeps_dropped: bool,
 }
 
 impl Default for WalOptions {
     fn default() -> Self {
-        Self { segment_bytes: 64 << 20, preallocation: Preallocation::Zeroed }
+        Self { segment_bytes: 64 << 20, preallocation: Preallocation::Zeroed, keeps_dropped: false }
     }
 }
 

@@ -4,7 +4,7 @@
 //! before a gap are assumed to be purged ones whose removal was interrupted. A final check confirms
 //! this: every entry that was neither purged nor truncated must have been found.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 
@@ -16,10 +16,16 @@ use super::{
     segments::{Segment, Segments},
     watermark::SyncedPosition,
 };
-use crate::{Error, disk::DiskFile};
+use crate::{
+    Error,
+    disk::{Disk, DiskFile},
+};
 
 /// Bytes rewritten or zeroed at a time.
-const CHUNK_BYTES: u64 = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
+/// Ends the names of the files with dropped records, of which the newest are kept.
+const DROPPED_SUFFIX: &str = ".dropped";
+const DROPPED_FILES_MAX: usize = 16;
 
 /// The in-memory state of a log: its entry index, last purge and meta records.
 #[derive(Debug, Default)]
@@ -71,6 +77,7 @@ pub(super) fn recover(
     pool: &mut SegmentPool,
     sequences: &[u64],
     watermark: Option<SyncedPosition>,
+    keeps_dropped: bool,
     visitor: EntryVisitor<'_>,
 ) -> Result<Recovered, Error> {
     let mut from = sequences.len().saturating_sub(1);
@@ -101,6 +108,18 @@ pub(super) fn recover(
             ));
         }
         if is_last {
+            if keeps_dropped && !tail.stale.is_empty() {
+                // A full disk must not keep the member from starting after a crash.
+                let kept = keep_dropped(pool.disk(), &*file, &tail)
+                    .unwrap_or_else(|error| format!("nowhere: {error}"));
+                tracing::warn!(
+                    segment = name,
+                    offset = tail.end,
+                    kept,
+                    "dropped damaged records from the end of the log; an interrupted write leaves \
+                     such, but if the disk has damaged them, they may have been acknowledged"
+                );
+            }
             repair_tail(&*file, &tail, replay.synced).map_err(|source| Error::Io {
                 action: format!("repair the tail of log segment {name}"),
                 source,
@@ -131,6 +150,31 @@ pub(super) fn recover(
     Ok(Recovered { contents: replay.contents, end, recycle })
 }
 
+/// Copies the bytes after the valid records to a new file, and returns its path.
+fn keep_dropped(disk: &dyn Disk, segment: &dyn DiskFile, tail: &Tail) -> std::io::Result<String> {
+    let number = |name: &String| name.strip_suffix(DROPPED_SUFFIX)?.parse::<u64>().ok();
+    let earlier: Vec<String> = disk.list()?.into_iter().filter(|it| number(it).is_some()).collect();
+    let next = earlier.last().and_then(number).map_or(1, |last| last.saturating_add(1));
+    let name = format!("{next:08}{DROPPED_SUFFIX}");
+    let file = disk.create(&name)?;
+    copy(segment, tail.end..tail.stale_end, &*file, 0)?;
+    file.sync()?;
+    earlier.iter().rev().skip(DROPPED_FILES_MAX - 1).try_for_each(|name| disk.remove(name))?;
+    disk.sync()?;
+    Ok(format!("{}/{name}", disk.path()))
+}
+
+fn copy(from: &dyn DiskFile, range: Range<u64>, to: &dyn DiskFile, at: u64) -> std::io::Result<()> {
+    let mut bytes = Vec::new();
+    for offset in range.clone().step_by(CHUNK_BYTES) {
+        bytes
+            .resize(usize::try_from(range.end - offset).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES), 0);
+        from.read_at(&mut bytes, offset)?;
+        to.write_at(&bytes, at + offset - range.start)?;
+    }
+    Ok(())
+}
+
 /// Makes the tail on disk match the recovered state.
 ///
 /// Erases the headers of unacknowledged records past the end. Otherwise an intact one could later
@@ -141,16 +185,8 @@ fn repair_tail(file: &dyn DiskFile, tail: &Tail, synced: u32) -> std::io::Result
     for &offset in &tail.stale {
         file.write_at(&[0; RECORD_HEADER_BYTES], offset)?;
     }
-    let mut offset = u64::from(synced).max(SEGMENT_HEADER_BYTES);
-    let mut bytes = Vec::new();
-    while offset < tail.end {
-        let len = (tail.end - offset).min(CHUNK_BYTES);
-        // At most CHUNK_BYTES.
-        bytes.resize(usize::try_from(len).unwrap_or_default(), 0);
-        file.read_at(&mut bytes, offset)?;
-        file.write_at(&bytes, offset)?;
-        offset += len;
-    }
+    let offset = u64::from(synced).max(SEGMENT_HEADER_BYTES);
+    copy(file, offset..tail.end, file, offset)?;
     file.sync()
 }
 
@@ -200,7 +236,13 @@ impl Replay {
             records += 1;
             if record.header.kind == Kind::Seal {
                 let end = u64::from(record.end);
-                return Ok(Tail { end, stale: Vec::new(), corrupt: false, sealed: true });
+                return Ok(Tail {
+                    end,
+                    stale: Vec::new(),
+                    stale_end: end,
+                    corrupt: false,
+                    sealed: true,
+                });
             }
         }
         if is_first && records == 0 && sequence != 1 {

@@ -60,6 +60,8 @@ pub(super) struct Tail {
     pub(super) end: u64,
     /// Offsets of intact or torn records past `end`, left by unsynced writes.
     pub(super) stale: Vec<u64>,
+    /// End offset of the last of them, as their headers state it.
+    pub(super) stale_end: u64,
     /// Whether a later record shows that data past `end` had been synced.
     pub(super) corrupt: bool,
     /// Whether the last record is a seal.
@@ -128,7 +130,8 @@ impl<'a> Scanner<'a> {
     /// Inspects the rest of the file after the last valid record.
     pub(super) fn tail(&mut self) -> io::Result<Tail> {
         let end = self.offset;
-        let mut tail = Tail { end, stale: Vec::new(), corrupt: false, sealed: false };
+        let mut tail =
+            Tail { end, stale: Vec::new(), stale_end: end, corrupt: false, sealed: false };
         let mut pos = end;
         while pos + RECORD_HEADER_BYTES as u64 <= self.window.file_bytes {
             if self.window.get(pos, ZEROS.len())?.is_some_and(|bytes| bytes == ZEROS) {
@@ -137,19 +140,17 @@ impl<'a> Scanner<'a> {
                 pos += (ZEROS.len() - RECORD_HEADER_BYTES) as u64;
                 continue;
             }
-            let step = match record_at(&mut self.window, self.codec, pos)? {
-                Some(Candidate { header, is_valid: true }) => {
-                    tail.corrupt |= u64::from(header.synced) > end;
-                    record_bytes(header.len as usize)
-                }
-                Some(Candidate { is_valid: false, .. }) => ALIGN,
-                None => {
-                    pos += ALIGN as u64;
-                    continue;
-                }
+            let Some(Candidate { header, is_valid }) =
+                record_at(&mut self.window, self.codec, pos)?
+            else {
+                pos += ALIGN as u64;
+                continue;
             };
+            let bytes = record_bytes(header.len as usize);
+            tail.corrupt |= is_valid && u64::from(header.synced) > end;
+            tail.stale_end = tail.stale_end.max(pos + bytes as u64).min(self.window.file_bytes);
             tail.stale.push(pos);
-            pos += step as u64;
+            pos += if is_valid { bytes } else { ALIGN } as u64;
         }
         Ok(tail)
     }

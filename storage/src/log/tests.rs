@@ -8,8 +8,11 @@ use proptest::prelude::*;
 use super::*;
 use crate::disk::{FaultDisk, Faults};
 
-const SMALL: WalOptions =
-    WalOptions { segment_bytes: 16 << 10, preallocation: Preallocation::Zeroed };
+const SMALL: WalOptions = WalOptions {
+    segment_bytes: 16 << 10,
+    preallocation: Preallocation::Zeroed,
+    keeps_dropped: false,
+};
 
 fn open(disk: &FaultDisk) -> Result<Wal, Error> {
     Wal::open_in(Arc::new(disk.clone()), SMALL)

@@ -3,7 +3,7 @@
 //!
 //! An invalid record at the tail is either a torn write, which was never acknowledged, or
 //! corruption of data that may have been. The watermark distinguishes the two. It is written after
-//! every sync but never synced itself, so it costs only a page cache write. It survives a process
+//! every sync but synced only in the background, so it costs only a page cache write. It survives a process
 //! crash. After a power loss it may lag, but it is never ahead.
 
 use std::{io, sync::Arc};
@@ -26,7 +26,7 @@ pub(super) struct SyncedPosition {
 /// The file that stores the last [`SyncedPosition`].
 #[derive(Debug)]
 pub(super) struct Watermark {
-    file: Arc<dyn DiskFile>,
+    pub(super) file: Arc<dyn DiskFile>,
 }
 
 impl Watermark {

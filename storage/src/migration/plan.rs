@@ -4,11 +4,15 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use bytes::Bytes;
 
-use super::{Change, Step};
+use super::{Change, STEP_BYTES_MAX, Step};
 use crate::{
-    KeyValue, Revision,
+    KeyValue, Rejected, Revision,
+    apply::migration::{check, check_pair, check_users},
     bbolt::{self, Reader, Source},
-    etcd::{ImportError, bucket, read_compact_revision, wire::decode_change},
+    etcd::{
+        ImportError, bucket, read_auth, read_compact_revision,
+        wire::{decode_change, decode_rev_key},
+    },
     history::ChangeRef,
     mvcc::NEVER_COMPACTED,
 };
@@ -103,6 +107,49 @@ fn for_each_change<S: Source>(
         Ok::<_, ImportError>(change.key.is_empty() || visit(change))
     })?;
     Ok(())
+}
+
+/// Returns the revision to which a restore has last bumped the snapshot's cluster, or 0.
+///
+/// # Errors
+/// Fails if the file is corrupt.
+pub fn read_bump<S: Source>(reader: &Reader<S>) -> Result<Revision, ImportError> {
+    let (compacted, mut bump) = (read_compact_revision(reader)?, 0);
+    reader.pairs(bucket::KEY, |key, value| {
+        let main = decode_rev_key(key).map_or(0, |(rev, _)| rev.main);
+        bump = if value.is_empty() { main } else { bump };
+        Ok::<_, ImportError>(main <= compacted)
+    })?;
+    Ok(bump)
+}
+
+/// Returns why a store with `quota_bytes` could not take a snapshot, if that is certain.
+///
+/// # Errors
+/// Fails if the file is corrupt.
+pub fn check_snapshot<S: Source>(
+    reader: &Reader<S>,
+    quota_bytes: u64,
+) -> Result<Result<(), Rejected>, ImportError> {
+    let mut verdict = check_users(&read_auth(reader)?).map(drop);
+    let (mut total, mut revision, mut revision_bytes) = (0, 0, 0);
+    for_each_change(reader, |change| {
+        let bytes = change.key.len() + change.value.len();
+        let is_same = std::mem::replace(&mut revision, change.rev.main) == change.rev.main;
+        (total, revision_bytes) =
+            (total + bytes as u64, if is_same { revision_bytes + bytes } else { bytes });
+        if verdict.is_ok() {
+            verdict = check_pair(change.key, change.value).and(check(
+                revision_bytes <= STEP_BYTES_MAX,
+                "one revision exceeds 256 MiB; compact the source",
+            ));
+        }
+        verdict.is_ok()
+    })?;
+    let reason = format!(
+        "the source has {total} bytes of keys and history; give the new cluster a higher --quota-backend-bytes, or compact the source"
+    );
+    Ok(verdict.and(check(total < quota_bytes, &reason)))
 }
 
 /// Calls `emit` with the steps that take a store from revision `after` to the state of a snapshot,

@@ -154,7 +154,7 @@ impl Store {
         let has_live = self.index.count(&[], RangeEnd::Unbounded, revision) > 0;
         let hash = crc32c::crc32c(bucket::KEY);
         let (from, scratch) = (Rev::default(), Vec::new());
-        Ok(HashState { revision, compact_revision, has_live, from, hash, scratch })
+        Ok(HashState { revision, compact_revision, has_live, bump: None, from, hash, scratch })
     }
 
     /// Returns true if etcd's hash includes `change`. At or below the compact revision, it includes
@@ -192,6 +192,9 @@ impl Store {
             Ok(true)
         })?;
         state.from = next;
+        if done {
+            state.add_bump(Revision::MAX);
+        }
         Ok(done)
     }
 }
@@ -205,6 +208,8 @@ pub(crate) struct HashState {
     pub(crate) compact_revision: Revision,
     /// Whether any key is live at `revision`.
     has_live: bool,
+    /// The revision of a row without a key that is still to be hashed.
+    bump: Option<Revision>,
     from: Rev,
     pub(crate) hash: u32,
     /// Buffer for encoding a change in etcd's format.
@@ -212,7 +217,22 @@ pub(crate) struct HashState {
 }
 
 impl HashState {
+    /// Includes the row that `etcdutl snapshot restore --bump-revision` leaves at `revision`. etcd takes
+    /// it for a live key.
+    pub(crate) fn include_bump(&mut self, revision: Revision) {
+        (self.bump, self.has_live) = (Some(revision), true);
+    }
+
+    /// Adds that row if it is below `revision`.
+    fn add_bump(&mut self, revision: Revision) {
+        let Some(main) = self.bump.take_if(|bump| *bump < revision) else { return };
+        self.scratch.clear();
+        put_rev_key(&mut self.scratch, Rev { main, sub: 0 }, false);
+        self.hash = crc32c::crc32c_append(self.hash, &self.scratch);
+    }
+
     fn add(&mut self, change: &ChangeRef<'_>) {
+        self.add_bump(change.rev.main);
         self.scratch.clear();
         put_rev_key(&mut self.scratch, change.rev, change.tombstone);
         put_change(&mut self.scratch, change);

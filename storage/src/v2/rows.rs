@@ -55,6 +55,12 @@ impl Tree {
         nodes.map(|(path, node)| ExportedNode { path: path.clone(), row: node.into() }).collect()
     }
 
+    /// Returns a function that hashes the nodes as they are now, and needs no lock.
+    pub fn hasher(&self) -> impl FnOnce() -> u32 + use<> {
+        let nodes = self.export();
+        move || nodes.iter().fold(0, |hash, node| crc32c::crc32c_append(hash, &node.encode()))
+    }
+
     /// Passes each row changed since the last call to `put`. A `None` value deletes the row.
     pub(crate) fn take_dirty(&mut self, mut put: impl FnMut(Vec<u8>, Option<Vec<u8>>)) {
         let dirty = std::mem::take(&mut self.dirty);

@@ -167,9 +167,38 @@ fn enforces_host_whitelist_and_cors() -> Result<()> {
     assert_eq!(evil.status, 421);
     let put = http.request("PUT", "/kv/k", &[("Host", "evil.example:80")], b"x")?;
     assert_eq!(put.status, 421);
-    for (origin, want) in [("http://a.example", Some("http://a.example")), ("http://b", None)] {
+    for (origin, want) in
+        [("http://a.example", (200, Some("http://a.example"))), ("http://b", (403, None))]
+    {
         let response = http.request("GET", "/v2/keys/", &[("Origin", origin)], b"")?;
-        assert_eq!((response.status, response.header("access-control-allow-origin")), (200, want));
+        assert_eq!((response.status, response.header("access-control-allow-origin")), want);
     }
+    server.close()
+}
+
+/// CVE-2018-1098 and CVE-2018-1099, with default flags.
+#[test]
+fn no_web_page_reaches_a_member() -> Result<()> {
+    let server = Server::start(&[])?;
+    let mut http = server.http();
+    assert!(http.request("PUT", "/kv/k", &[], b"kept")?.status < 300);
+    let delete_all = br#"{"key":"AA==","range_end":"AA=="}"#;
+    for page in [("Origin", "https://page.example"), ("Host", "page.example:2379")] {
+        let headers = [page, ("User-Agent", "Mozilla/5.0"), ("Content-Type", "text/plain")];
+        for (method, path) in [
+            ("GET", "/kv/k"),
+            ("POST", "/v2/keys/q"),
+            ("POST", "/v3/kv/deleterange"),
+            ("GET", "/metrics"),
+        ] {
+            assert_eq!(
+                server.http().request(method, path, &headers, delete_all)?.status,
+                403,
+                "{page:?} {path}"
+            );
+        }
+    }
+    let response = http.request("GET", "/kv/k", &[], b"")?;
+    assert_eq!((response.status, response.header("access-control-allow-origin")), (200, None));
     server.close()
 }

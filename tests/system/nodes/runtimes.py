@@ -177,9 +177,10 @@ def cgroup_v2_and_other_runtime(lab):
     space = Namespace(lab, "unified")
     exercise(space, "unified", "c")
     assert_equal(space.sh("unified", "stat -f -c %t /sys/fs/cgroup"), "63677270\n")  # CGROUP2_SUPER_MAGIC
-    assert_equal(len(list(lab.cgroup.rglob("kubepods.slice:cri-containerd:*"))), 2)
+    assert_equal(len(list(lab.cgroup.rglob("kubepods-tripod-*.slice:cri-containerd:*"))), 2)
+    assert_contains(lab.machines["c"].sh("cat /run/systemd/system/kubepods-tripod-.slice.d/pids.conf"), "TasksMax=4096")
     space.kubectl("delete", "pod", "unified")
-    poll(lambda: not list(lab.cgroup.rglob("kubepods.slice:*")), "the removal of the cgroups")
+    poll(lambda: not list(lab.cgroup.rglob("kubepods-*.slice:*")), "the removal of the cgroups")
 
 
 def containerd_without_cri(lab):

@@ -30,7 +30,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use openraft::async_runtime::WatchReceiver as _;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
@@ -63,6 +63,9 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 /// How many entries before and after the committed one are searched for a batch.
 const TAIL_ENTRIES_MAX: usize = 16;
+
+/// Saves a copy of the applied state.
+pub(crate) type KeepData = Box<dyn Fn() -> BoxFuture<'static, io::Result<()>> + Send + Sync>;
 
 /// What a log has at one index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -235,8 +238,8 @@ impl PeerServer {
     }
 
     /// Returns whether a snapshot with `landmarks` may go to openraft under the leader's `vote`. Stops
-    /// the member if it would replace committed entries with others.
-    pub(super) fn check_snapshot(&self, vote: Vote, landmarks: &Landmarks) -> bool {
+    /// the member if it would replace committed entries with others, and keeps its data if it might.
+    pub(super) async fn check_snapshot(&self, vote: Vote, landmarks: &Landmarks) -> bool {
         let (local_vote, committed) = self.vote_and_committed();
         // openraft rejects the snapshot of a deposed leader.
         let Some(committed) = committed.filter(|it| it.index > 0 && vote >= local_vote) else {
@@ -245,11 +248,19 @@ impl PeerServer {
         match landmarks.lack(committed, &self.log.landmarks()) {
             Some(true) => self.stop_diverged(vote, committed),
             Some(false) => {}
-            None => tracing::warn!(
-                %committed,
-                "cannot check that the snapshot has this member's committed entries; they are lost \
-                 if other members were restored from older disks (docs/runbooks/diverged-member.md)"
-            ),
+            None => {
+                tracing::warn!(
+                    %committed,
+                    "cannot check that the snapshot has this member's committed entries; keeping a \
+                     copy of its data (docs/runbooks/diverged-member.md)"
+                );
+                if let Some(keep) = self.keep_data.get()
+                    && let Err(error) = keep().await
+                {
+                    tracing::error!(%error, "failed to keep that copy, so the snapshot is refused; free disk space, or replace this member");
+                    return false;
+                }
+            }
         }
         !self.fatal.has_failed()
     }

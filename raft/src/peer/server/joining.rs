@@ -26,15 +26,16 @@ impl PeerServer {
     ) -> io::Result<()> {
         let info = self.info();
         send(&mut writer, &reply_frame(0, &info)?).await?;
-        if !self.accepts_joins {
-            return Ok(());
-        }
+        let Some(token) = self.join_token else { return Ok(()) };
         // Most peers only want the information, and hang up.
         let Ok(Some(frame)) = reader.next_within(HELLO_TIMEOUT).await else { return Ok(()) };
         if frame.kind != kind::JOIN {
             return Err(unexpected(frame.kind));
         }
-        let result = self.admit(decode(&frame.body)?, &info).await;
+        let result = match frame.id == token {
+            true => self.admit(decode(&frame.body)?, &info).await,
+            false => Err("its cluster has another --initial-cluster-token".to_owned()),
+        };
         send(&mut writer, &reply_frame(frame.id, &result)?).await
     }
 

@@ -309,7 +309,7 @@ impl PeerServer {
         received: Received,
         landmarks: Landmarks,
     ) -> Option<Vote> {
-        if !self.check_snapshot(vote, &landmarks) {
+        if !self.check_snapshot(vote, &landmarks).await {
             return None;
         }
         // A shorter log may end with uncommitted entries of a later term than the snapshot's (Raft,

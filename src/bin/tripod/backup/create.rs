@@ -20,6 +20,7 @@ use tripod::{
 use super::source::{TargetArgs, progress};
 use crate::{
     center, output,
+    output::note,
     remote::{RemoteClient, environment},
 };
 
@@ -91,7 +92,7 @@ pub(super) async fn run(args: CreateArgs) -> anyhow::Result<()> {
             throttle: &progress(settings.bytes_per_second),
         };
         if let Err(error) = target.clean(&job, false) {
-            eprintln!("warning: {:#}", anyhow::Error::from(error));
+            note!("warning: {:#}", anyhow::Error::from(error));
         }
         let exported = Exported { revision, time_s };
         let entry = target
@@ -129,7 +130,7 @@ async fn choose_member(env: &[(String, String)]) -> anyhow::Result<(RemoteClient
         return Err(error.unwrap_or_else(|| anyhow::anyhow!("no endpoints")));
     };
     if status.leader == 0 {
-        eprintln!("warning: the member has no leader, so the backup may lack recent writes");
+        note!("warning: the member has no leader, so the backup may lack recent writes");
     }
     Ok((member, status.header.unwrap_or_default()))
 }

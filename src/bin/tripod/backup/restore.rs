@@ -307,7 +307,8 @@ fn check_encryption_keys(
 }
 
 fn instructions(manifest: &Manifest, dir: &Path, move_aside: bool) -> String {
-    let (dir, flag) = (dir.display(), if move_aside { " --move-aside" } else { "" });
+    let (dir, flag) =
+        (crate::output::shell_quote(dir), if move_aside { " --move-aside" } else { "" });
     let (mut stop, mut start) = (Vec::new(), Vec::new());
     for (_, member) in manifest.members() {
         let (name, address) = (&member.name, member.address);

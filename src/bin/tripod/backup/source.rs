@@ -15,7 +15,7 @@ use tripod::{
     config::Backup,
 };
 
-use crate::center;
+use crate::{center, output::note};
 
 const LATEST: &str = "latest";
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -215,7 +215,7 @@ impl Drop for LocalBackup {
         if self.is_download
             && let Err(error) = fs::remove_file(&self.path)
         {
-            eprintln!("warning: cannot delete {}: {error}", self.path.display());
+            note!("warning: cannot delete {}: {error}", self.path.display());
         }
     }
 }
@@ -226,7 +226,7 @@ pub(super) fn progress(bytes_per_second: u64) -> Throttle {
     Throttle::new(bytes_per_second, move |bytes| {
         if reported.get().elapsed() >= PROGRESS_INTERVAL {
             reported.set(Instant::now());
-            eprintln!("{} MiB read and written so far", bytes >> 20);
+            note!("{} MiB read and written so far", bytes >> 20);
         }
         true
     })

@@ -116,8 +116,7 @@ async fn observe(dir: &Path) -> anyhow::Result<Observations> {
     Ok(Observations {
         local_certificates: expiry::local_certificates(dir, &observed),
         site_losses: status.map(site_losses).unwrap_or_default(),
-        dir: (dir != Path::new(DEFAULT_DIR))
-            .then(|| output::shell_quote(dir.as_os_str().as_encoded_bytes())),
+        dir: (dir != Path::new(DEFAULT_DIR)).then(|| output::shell_quote(dir)),
         ..Coordinator::new(&manifest, http).observations(observed, time).await
     })
 }

@@ -19,12 +19,15 @@ use tripod::{
         deploy,
         deploy::{CA_FILE, CERT_FILE, KEY_FILE, MANIFEST_FILE},
         manifest::{APPLICATION_DIR, BROWSER_DIR, CA_DIR, CLIENT_DIR, Manifest, Member},
+        pki::{SERVER_CERT_FILE, SERVER_KEY_FILE},
     },
     config::ClusterState,
     fs::replace_file,
     net::tls::{CertKeyPair, CertificateAuthority, Subject},
+    text::shell_quote,
 };
 
+use super::pki;
 use crate::certs::authority::{Authority, CA_KEY_FILE, is_due, parse_leaf};
 
 /// Exists while `backup restore` has replaced the data of only some members.
@@ -76,14 +79,22 @@ pub(super) fn write_files(
     check_output_dir(manifest, dir)?;
     let backup_files = super::backup_files::BackupFiles::read(manifest)?;
     let keys = super::encryption_keys::load_or_generate(manifest, dir)?;
+    let (trusted, machines) = (pki::trusted(manifest)?, deploy::machines(manifest, state));
+    let servers = machines
+        .iter()
+        .map(|it| pki::server_certificate(manifest, it, &dir.join(&it.member), now()));
+    let servers = servers.collect::<anyhow::Result<Vec<_>>>()?;
     create_private_dir(dir)?;
-    let ca = if manifest.tls { Some(load_or_create_ca(manifest, dir)?) } else { None };
+    let ca = manifest
+        .tls
+        .then(|| load_or_create_ca(manifest, dir)?.also_trusting(trusted))
+        .transpose()?;
     let lifetime_s = manifest.certificate_lifetime.seconds;
     let write_keys = |dir: &Path| {
         keys.as_ref().map_or(Ok(()), |keys| keys.write(&dir.join(deploy::ENCRYPTION_KEY_FILE)))
     };
     write_keys(dir)?;
-    for machine in deploy::machines(manifest, state) {
+    for (machine, server) in machines.into_iter().zip(servers) {
         let member_dir = dir.join(&machine.member);
         create_private_dir(&member_dir)?;
         backup_files.write(&member_dir)?;
@@ -91,6 +102,10 @@ pub(super) fn write_files(
         write_manifest(text, &member_dir)?;
         for (name, text) in &machine.files {
             replace_file(&member_dir.join(name), text.as_bytes(), 0o644)?;
+        }
+        if let Some(server) = server {
+            server
+                .replace(&member_dir.join(SERVER_CERT_FILE), &member_dir.join(SERVER_KEY_FILE))?;
         }
         if let Some(ca) = &ca {
             ensure_certificate(
@@ -128,7 +143,7 @@ pub(super) fn instructions(manifest: &Manifest, dir: &Path) -> String {
     );
     // Chain with `&&` so that the rollout stops at the first member that fails to come up.
     let line = |(_, member): (_, &Member)| {
-        let (dir, name, address) = (dir.display(), &member.name, member.host());
+        let (dir, name, address) = (shell_quote(dir), &member.name, member.host());
         let scp_host = if address.contains(':') { format!("[{address}]") } else { address.clone() };
         format!(
             "  ssh {address} rm -rf tripod-{name} && scp -r {dir}/{name} {scp_host}:tripod-{name} && \
@@ -148,8 +163,8 @@ pub(super) fn usage(manifest: &Manifest, dir: &Path) -> String {
     let mut text = format!(
         "\nClient endpoints:\n  {}\n\nTo check the cluster:\n  set -a; . {}; set +a; tripod ctl member list; tripod center status --dir {}",
         deploy::endpoints(manifest).join(","),
-        dir.join(CLIENT_DIR).join(ENV_FILE).display(),
-        dir.display(),
+        shell_quote(dir.join(CLIENT_DIR).join(ENV_FILE)),
+        shell_quote(dir),
     );
     if manifest.tls {
         text += &format!(
@@ -204,7 +219,7 @@ fn client_env(manifest: &Manifest, client_dir: &Path) -> anyhow::Result<String> 
     let mut text = format!("ETCDCTL_ENDPOINTS={}\n", deploy::endpoints(manifest).join(","));
     if manifest.tls {
         for (name, file) in CLIENT_FILES {
-            text += &format!("{name}={}\n", client_dir.join(file).display());
+            text += &format!("{name}={}\n", shell_quote(client_dir.join(file)));
         }
     }
     Ok(text)
@@ -312,9 +327,9 @@ fn ensure_certificate(
     let is_reusable = current.and_then(|pair| parse_leaf(&pair.cert_pem)).is_some_and(|leaf| {
         !is_due(&leaf, lifetime_s, now())
             && leaf.organizations == [role.organization()]
-            && hosts.iter().all(|host| leaf.matches_host(host))
+            && hosts.iter().all(|host| leaf.dns.contains(host) || leaf.matches_host(host))
     });
-    replace_file(&dir.join(CA_FILE), ca.bundle.as_bytes(), 0o644)?;
+    replace_file(&dir.join(CA_FILE), ca.trust_bundle().as_bytes(), 0o644)?;
     if !is_reusable {
         let issued = ca.signer.issue(&Subject {
             common_name: name.to_owned(),
@@ -420,5 +435,20 @@ mod tests {
         fs::write(dir.path().join("thesis.txt"), "x").unwrap();
         assert!(write(&Manifest::parse(CITY).unwrap(), CITY, dir.path()).is_err());
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn shell_finds_the_files_whatever_the_directory_is_called() {
+        let (dir, manifest) = (tempfile::tempdir().unwrap(), Manifest::parse(CITY).unwrap());
+        let out = dir.path().join("Bob's (old) $(touch ran)");
+        write(&manifest, CITY, &out).unwrap();
+        let text = usage(&manifest, &out);
+        let command = text.lines().find(|line| line.contains("set -a")).unwrap();
+        let script = format!(
+            r#"tripod() {{ test -f "$ETCDCTL_KEY" -a -d "${{4:-.}}" || exit; }}; {command}"#
+        );
+        let status =
+            std::process::Command::new("sh").args(["-ec", &script]).current_dir(&dir).status();
+        assert!(status.unwrap().success() && !dir.path().join("ran").exists(), "{command}");
     }
 }

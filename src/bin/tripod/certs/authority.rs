@@ -23,6 +23,9 @@ pub(crate) const CA_KEY_FILE: &str = "ca-key.pem";
 /// The state of a rotation, including the keys of both CAs.
 const ROTATION_FILE: &str = "ca-rotation.json";
 
+/// The CAs of a manifest's `pki`, which are trusted too.
+const OTHERS_FILE: &str = "other-cas.pem";
+
 /// The steps of a rotation, in order. The aliases are from state files of earlier builds.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum,
@@ -71,6 +74,8 @@ pub(crate) struct Authority {
     pub(crate) signer: CertificateAuthority,
     /// The PEM trust bundle, starting with the signer.
     pub(crate) bundle: String,
+    /// The contents of [`OTHERS_FILE`].
+    others: String,
     pub(super) rotation: Option<Rotation>,
 }
 
@@ -85,7 +90,13 @@ impl Authority {
                 let signer =
                     CertificateAuthority::read(&dir.join(CA_FILE), &dir.join(CA_KEY_FILE))?;
                 let bundle = signer.key_pair().cert_pem.clone();
-                Ok(Self { dir: dir.to_owned(), signer, bundle, rotation: None })
+                Ok(Self {
+                    dir: dir.to_owned(),
+                    signer,
+                    bundle,
+                    others: read_others(dir)?,
+                    rotation: None,
+                })
             }
             Err(error) => Err(error).with_context(context),
         }
@@ -101,7 +112,26 @@ impl Authority {
         let pair =
             CertKeyPair { cert_pem: signer.certificate.clone(), key_pem: signer.key.clone() };
         let signer = CertificateAuthority::from_pair(pair)?;
-        Ok(Self { dir: dir.to_owned(), signer, bundle, rotation: Some(rotation) })
+        Ok(Self {
+            dir: dir.to_owned(),
+            signer,
+            bundle,
+            others: read_others(dir)?,
+            rotation: Some(rotation),
+        })
+    }
+
+    /// Replaces the other CAs that its members and clients trust.
+    pub(crate) fn also_trusting(self, others: String) -> anyhow::Result<Self> {
+        if others != self.others {
+            replace_file(&self.dir.join(OTHERS_FILE), others.as_bytes(), 0o644)?;
+        }
+        Ok(Self { others, ..self })
+    }
+
+    /// Returns all CAs that its members and clients trust.
+    pub(crate) fn trust_bundle(&self) -> String {
+        format!("{}{}", self.bundle, self.others)
     }
 
     /// Commits a step of the rotation.
@@ -147,8 +177,16 @@ impl Authority {
     }
 }
 
+fn read_others(dir: &Path) -> anyhow::Result<String> {
+    let path = dir.join(OTHERS_FILE);
+    match fs::read_to_string(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        result => result.with_context(|| format!("cannot read {}", path.display())),
+    }
+}
+
 fn blocks(pem: &str) -> impl Iterator<Item = Pem> {
-    Pem::iter_from_buffer(pem.as_bytes()).map_while(Result::ok)
+    Pem::iter_from_reader(io::Cursor::new(tripod::text::pem(pem.as_bytes()))).map_while(Result::ok)
 }
 
 /// Parses the first certificate in `pem`.
@@ -157,7 +195,7 @@ pub(crate) fn parse_leaf(pem: &str) -> Option<CertInfo> {
 }
 
 /// Returns whether any certificate in `bundle` has signed the first one in `pem`.
-pub(super) fn is_issued_by(pem: &str, bundle: &str) -> bool {
+pub(crate) fn is_issued_by(pem: &str, bundle: &str) -> bool {
     let Some(leaf) = blocks(pem).next() else { return false };
     let Ok(leaf) = leaf.parse_x509() else { return false };
     blocks(bundle).any(|ca| {

@@ -21,6 +21,7 @@ use super::{
     authority::{Authority, is_due, is_issued_by, parse_leaf},
     cert_and_key_paths, describe, trim_leading_zeros,
 };
+use crate::output::note;
 
 /// Arguments of `certs renew`.
 #[derive(Debug, clap::Args)]
@@ -101,7 +102,7 @@ impl Directory {
         let mut valid = Vec::new();
         for leaf in leaves {
             if revoked.contains(&trim_leading_zeros(&leaf.read()?.1.serial)) {
-                eprintln!("skipping {}, which is revoked", leaf.cert_file.display());
+                note!("skipping {}, which is revoked", leaf.cert_file.display());
             } else {
                 valid.push(leaf);
             }
@@ -114,7 +115,7 @@ impl Directory {
         self.authority.write()?;
         let mut text = String::new();
         for leaf in &self.leaves {
-            replace_file(&leaf.ca_file, self.authority.bundle.as_bytes(), 0o644)?;
+            replace_file(&leaf.ca_file, self.authority.trust_bundle().as_bytes(), 0o644)?;
             let (pem, info) = leaf.read()?;
             if !self.authority.has_issued(&pem) || !has_only_its_key(leaf) {
                 text += &self.reissue(leaf, lifetime_s(&info), now)?;
@@ -141,7 +142,7 @@ impl Directory {
 
     /// Explains how to get the files to the members and clients.
     pub(super) fn instructions(&self) -> String {
-        let dir = self.path.display();
+        let dir = crate::output::shell_quote(&self.path);
         let Some(manifest) = &self.manifest else {
             return format!(
                 "Copy ca.pem and its own certificate and key from {dir} to each member and client. \
@@ -155,6 +156,9 @@ impl Directory {
                 "  tar -C {dir}/{name} -c {CA_FILE} {CERT_FILE} {KEY_FILE} | ssh {address} \
                  'cd $(mktemp -d) && tar -xo && tripod certs install . /var/lib/tripod && rm *.pem'\n"
             );
+        }
+        if manifest.pki().has_server_certificate() {
+            text += "The certificates of the manifest's pki are not among these; 'tripod center apply' renews them.\n";
         }
         text + &format!(
             "Give each client the files in {dir}/{CLIENT_DIR}, {dir}/{APPLICATION_DIR} or \
@@ -195,7 +199,7 @@ fn created_leaves(path: &Path, authority: &Authority) -> anyhow::Result<Vec<Leaf
         if !info.is_ca && is_issued_by(&pem, &authority.bundle) {
             leaves.push(leaf);
         } else {
-            eprintln!("skipping {}, which this CA has not issued", leaf.cert_file.display());
+            note!("skipping {}, which this CA has not issued", leaf.cert_file.display());
         }
     }
     leaves.sort_by_key(|leaf| (leaf.name != "client-root", leaf.name.clone()));

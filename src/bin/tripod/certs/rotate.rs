@@ -128,7 +128,8 @@ pub(super) fn run(args: &RotateArgs, now: i64) -> anyhow::Result<String> {
 }
 
 fn command(args: &RotateArgs, step: Step) -> String {
-    let mut text = format!("tripod rotate ca {} --dir {}", step.name(), args.dir.display());
+    let mut text =
+        format!("tripod rotate ca {} --dir {}", step.name(), crate::output::shell_quote(&args.dir));
     let endpoints: Vec<String> = args.endpoints.iter().map(ToString::to_string).collect();
     if !endpoints.is_empty() {
         text += &format!(" --endpoints {}", endpoints.join(","));

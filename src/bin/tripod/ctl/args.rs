@@ -321,6 +321,9 @@ pub(super) enum MemberCommand {
         /// Comma-separated peer URLs of the members to keep
         #[arg(long, default_value = "")]
         peer_urls: String,
+        /// First fail if restarting them one at a time, from the last to the first, would take the quorum
+        #[arg(long)]
+        before_restarts: bool,
     },
     /// Change a member's peer URLs
     Update {

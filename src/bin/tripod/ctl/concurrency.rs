@@ -7,7 +7,8 @@ use std::{cell::Cell, ffi::OsString, process::Stdio};
 
 use bytes::Bytes;
 use prost::bytes::Buf as _;
-use tokio::process::Command;
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::process::{Child, Command};
 use tripod::etcd::proto::{
     etcdserverpb::{RangeRequest, RangeResponse},
     unary,
@@ -44,8 +45,8 @@ enum Stage {
     /// Waiting to acquire it.
     #[default]
     Waiting,
-    /// A command is running, and stop signals are ignored until it exits.
-    Running,
+    /// A command is running in this process group, which gets the stop signals.
+    Running(Pid),
     /// Held until a signal arrives.
     Held,
 }
@@ -65,9 +66,12 @@ async fn while_held<T>(
         tokio::select! {
             biased;
             result = &mut work => return result.map(Outcome::Done),
-            _ = signals.wait() => match stage.get() {
+            name = signals.wait() => match stage.get() {
                 Stage::Waiting => return Err(Exit::new(FAILED, "context canceled")),
-                Stage::Running => {}
+                Stage::Running(group) => {
+                    let signal = if name == "interrupt" { Signal::INT } else { Signal::TERM };
+                    let _ = kill_process_group(group, signal);
+                }
                 Stage::Held => return Ok(Outcome::Signaled),
             },
             () = &mut keep_alive => return Err(Exit::new(FAILED, lost_message)),
@@ -97,13 +101,13 @@ pub(super) async fn lock(session: &Session, args: LockArgs) -> Result<(), Exit> 
         let connection = session.client.dial().await?;
         let request = LockRequest { name, lease };
         let response = unary::send(connection, &request).await?;
-        stage.set(if command.is_empty() { Stage::Held } else { Stage::Running });
         if command.is_empty() {
+            stage.set(Stage::Held);
             print_owner_key(session, &response.key, "lock lost on init").await?;
             std::future::pending::<()>().await;
         }
         let revision = response.header.map_or(0, |header| header.revision);
-        let code = run_command(&command, &response.key, revision).await?;
+        let code = run_command(&command, &response.key, revision, &stage).await?;
         let request = UnlockRequest { key: response.key };
         let unlocked = session.client.call(Retry::Never, &request).await;
         if code == 0 {
@@ -117,11 +121,43 @@ pub(super) async fn lock(session: &Session, args: LockArgs) -> Result<(), Exit> 
     result.map(drop)
 }
 
-/// Runs a command to completion and returns its exit code.
-async fn run_command(command: &[OsString], key: &Bytes, revision: i64) -> Result<u8, Exit> {
+/// A process group that ends when this is dropped, or when this process is killed.
+struct Group {
+    id: Pid,
+    /// Kills the group when its input closes. Until it is reaped, the ID cannot be reused.
+    _leader: Child,
+}
+
+impl Group {
+    fn new() -> std::io::Result<Self> {
+        let mut leader = Command::new("/bin/sh");
+        leader.args(["-c", "trap '' HUP INT TERM; read -r line; kill -s KILL 0"]);
+        let leader = leader.stdin(Stdio::piped()).process_group(0).spawn()?;
+        let id = leader.id().and_then(|id| Pid::from_raw(id.cast_signed()));
+        Ok(Self { id: id.expect("it has not been reaped"), _leader: leader })
+    }
+}
+
+impl Drop for Group {
+    fn drop(&mut self) {
+        let _ = kill_process_group(self.id, Signal::KILL);
+    }
+}
+
+/// Runs a command to completion and returns its exit code. Nothing in its process group outlives the call.
+async fn run_command(
+    command: &[OsString],
+    key: &Bytes,
+    revision: i64,
+    stage: &Cell<Stage>,
+) -> Result<u8, Exit> {
     let [program, arguments @ ..] = command else { return Ok(0) };
     let key = String::from_utf8_lossy(key.chunk()).into_owned();
+    let group =
+        Group::new().map_err(|error| Exit::new(FAILED, format!("cannot run /bin/sh: {error}")))?;
+    stage.set(Stage::Running(group.id));
     let status = Command::new(program)
+        .process_group(group.id.as_raw_nonzero().get())
         .args(arguments)
         .env(KEY_VARIABLE, key)
         .env(REVISION_VARIABLE, revision.to_string())
@@ -130,6 +166,7 @@ async fn run_command(command: &[OsString], key: &Bytes, revision: i64) -> Result
         .status()
         .await
         .map_err(|error| Exit::new(FAILED, format!("cannot run {}: {error}", program.display())))?;
+    stage.set(Stage::Waiting);
     Ok(status.code().map_or(FAILED, |code| u8::try_from(code).unwrap_or(FAILED)))
 }
 

@@ -15,10 +15,13 @@ use super::{
     member,
     print::{EndpointHash, EndpointHealth, EndpointStatus, Output},
 };
-use crate::remote::{
-    client::{Client, Retry},
-    error::ErrorKind,
-    flags::GlobalFlags,
+use crate::{
+    output::note,
+    remote::{
+        client::{Client, Retry},
+        error::ErrorKind,
+        flags::GlobalFlags,
+    },
 };
 
 /// Runs an `endpoint` subcommand.
@@ -62,7 +65,7 @@ async fn status(session: &Session, global: &GlobalFlags, endpoints: &[String]) -
             Ok(status) => list.push(EndpointStatus { endpoint: endpoint.clone(), status }),
             Err(error) => {
                 failed = true;
-                eprintln!("Failed to get the status of endpoint {endpoint} ({error})");
+                note!("Failed to get the status of endpoint {endpoint} ({error})");
             }
         }
     }
@@ -84,7 +87,7 @@ async fn hashes(
         match response {
             Ok(hash) => list.push(EndpointHash { endpoint: endpoint.clone(), hash }),
             Err(error) => {
-                eprintln!("Failed to get the hash of endpoint {endpoint} ({error})");
+                note!("Failed to get the hash of endpoint {endpoint} ({error})");
                 last_error = Some(Exit::from(error));
             }
         }
@@ -105,7 +108,7 @@ async fn health(session: &Session, global: &GlobalFlags, endpoints: &[String]) -
     let unhealthy: Vec<_> = list.iter().filter(|health| !health.error.is_empty()).collect();
     if session.style.format == Format::Simple {
         for EndpointHealth { endpoint, error, .. } in &unhealthy {
-            eprintln!("{endpoint} is unhealthy: failed to commit proposal: {error}");
+            note!("{endpoint} is unhealthy: failed to commit proposal: {error}");
         }
     }
     if unhealthy.is_empty() { Ok(()) } else { Err(Exit::new(FAILED, "unhealthy cluster")) }
@@ -183,7 +186,7 @@ pub(super) async fn defrag(
             let text = format!("directory {} does not exist", args.data_dir);
             return Err(Exit::new(FAILED, text));
         }
-        eprintln!("nothing to do: running members reclaim space automatically");
+        note!("nothing to do: running members reclaim space automatically");
         return Ok(());
     }
     let mut failed = false;
@@ -197,7 +200,7 @@ pub(super) async fn defrag(
             }
             Err(error) => {
                 failed = true;
-                eprintln!("Failed to defragment etcd member[{endpoint}] ({error})");
+                note!("Failed to defragment etcd member[{endpoint}] ({error})");
             }
         }
     }

@@ -23,7 +23,10 @@ use super::{
     go,
     print::Output,
 };
-use crate::remote::client::{Connection, Retry};
+use crate::{
+    output::note,
+    remote::client::{Connection, Retry},
+};
 
 /// The range end that denotes an unbounded range.
 pub(super) const FROM_KEY: &[u8] = b"\0";
@@ -43,7 +46,7 @@ pub(super) fn key_range(
     from_key: bool,
 ) -> Result<(Bytes, Bytes), Exit> {
     let mut args = args.into_iter().map(arg_bytes);
-    let Some(key) = args.next() else {
+    let Some(key) = args.next().filter(|_| args.len() <= 1) else {
         return Err(Exit::bad_args(format!(
             "{command} command needs one argument as key and an optional argument as range_end"
         )));
@@ -80,6 +83,9 @@ pub(super) fn put_request(
     read_value: impl FnOnce() -> Option<Vec<u8>>,
 ) -> Result<PutRequest, Exit> {
     const USAGE: &str = "put command needs 1 argument and input from stdin or 2 arguments";
+    if args.args.len() > 2 {
+        return Err(Exit::bad_args(format!("{USAGE}; quote a value that has spaces")));
+    }
     let mut values = args.args.into_iter().map(arg_bytes);
     let key = values.next().ok_or_else(|| Exit::bad_args(USAGE))?;
     let value = match (values.next(), args.ignore_value) {
@@ -162,11 +168,6 @@ pub(super) fn delete_request(args: DelArgs) -> Result<DeleteRangeRequest, Exit> 
     if args.batch_size.is_some() {
         return Err(Exit::bad_args("`--batch-size` cannot be used in a transaction"));
     }
-    if args.args.len() > 2 {
-        return Err(Exit::bad_args(
-            "del command needs one argument as key and an optional argument as range_end",
-        ));
-    }
     let (key, range_end) = key_range("del", args.args, args.prefix, args.from_key)?;
     Ok(DeleteRangeRequest { key, range_end, prev_kv })
 }
@@ -175,7 +176,7 @@ pub(super) fn delete_request(args: DelArgs) -> Result<DeleteRangeRequest, Exit> 
 fn read_stdin() -> Option<Vec<u8>> {
     let mut stdin = std::io::stdin();
     if stdin.is_terminal() {
-        eprintln!("reading the value from the terminal; press Ctrl-D to finish");
+        note!("reading the value from the terminal; press Ctrl-D to finish");
     }
     let mut value = Vec::new();
     stdin.read_to_end(&mut value).ok()?;
@@ -273,7 +274,7 @@ async fn delete_in_batches(
             session.print(&Output::Delete(&response))?;
         }
         let Some(next) = next else { return Ok(()) };
-        eprintln!("deleted {deleted} keys, {remaining} left");
+        note!("deleted {deleted} keys, {remaining} left");
         rest.key = next;
     }
 }

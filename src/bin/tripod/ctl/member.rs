@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::future::{OptionFuture, join_all};
 use tripod::{
     config::Urls,
     etcd::proto::etcdserverpb::{
@@ -28,13 +29,22 @@ const RETAIN_FAILURES_MAX: u32 = 5;
 const RETAIN_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Runs a `member` subcommand.
-pub(super) async fn run(session: &Session, command: MemberCommand) -> Result<(), Exit> {
+pub(super) async fn run(
+    session: &Session,
+    global: &GlobalFlags,
+    command: MemberCommand,
+) -> Result<(), Exit> {
     match command {
         MemberCommand::Add { name, peer_urls, learner } => {
             add(session, &name, &peer_urls, learner).await
         }
         MemberCommand::Remove(args) => remove(session, &args).await,
-        MemberCommand::Retain { peer_urls } => retain(session, &peer_urls).await,
+        MemberCommand::Retain { peer_urls, before_restarts } => {
+            if before_restarts {
+                check_restarts(session, global, &peer_urls).await?;
+            }
+            retain(session, &peer_urls).await
+        }
         MemberCommand::Update { id, peer_urls } => update(session, &id, &peer_urls).await,
         MemberCommand::List { consistency, .. } => {
             let linearizable = !kv::is_serializable(&consistency)?;
@@ -104,6 +114,39 @@ async fn remove(session: &Session, args: &Positional) -> Result<(), Exit> {
     let id = member_id(args)?;
     let response = session.client.call(Retry::Never, &MemberRemoveRequest { id }).await?;
     session.print(&Output::MemberRemove(id, &response))
+}
+
+/// Fails if the voters at `urls` would lose their quorum in a rollout that waits for each of them in turn,
+/// from the last to the first, and ignores the others.
+async fn check_restarts(session: &Session, global: &GlobalFlags, urls: &str) -> Result<(), Exit> {
+    let members = list(&session.client, true).await?.members;
+    let voter = |url| {
+        members.iter().find(|it| !it.is_learner && it.peer_ur_ls.iter().any(|own| own == url))
+    };
+    let voters: Vec<&Member> = urls.split(',').filter_map(voter).collect();
+    let if_down = async |member: &&Member| {
+        let client = member
+            .client_ur_ls
+            .first()
+            .and_then(|url| session.client.for_endpoint(global, url).ok());
+        let is_up = OptionFuture::from(client.as_ref().map(|it| list(it, true)))
+            .await
+            .is_some_and(|it| it.is_ok());
+        (!is_up).then(|| member.peer_ur_ls.join(","))
+    };
+    let down: Vec<String> =
+        join_all(voters.iter().rev().skip(1).map(if_down)).await.into_iter().flatten().collect();
+    // With one or two voters, every restart pauses the cluster.
+    if down.len() <= (voters.len().saturating_sub(1) / 2).saturating_sub(1) {
+        return Ok(());
+    }
+    let down = down.join(" and ");
+    Err(Exit::new(
+        FAILED,
+        format!(
+            "restarting the members would take the quorum while {down} is down; bring it back first"
+        ),
+    ))
 }
 
 /// Removes the members that are not at `urls`, one at a time.

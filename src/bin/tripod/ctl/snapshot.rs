@@ -16,7 +16,7 @@ use tripod::{
     fs::rename_synced,
     server::restore::{RestoreOptions, file_status, restore},
 };
-use tripod_storage::{disk::create_private_file, etcd::RevisionBump};
+use tripod_storage::disk::create_private_file;
 
 use super::{
     args::{RestoreArgs, SnapshotCommand},
@@ -26,6 +26,7 @@ use super::{
 };
 use crate::{
     dev::{Certificates, DEFAULT_DATA_DIR},
+    output::note,
     remote::{
         client::Client,
         error::Error,
@@ -53,7 +54,7 @@ pub(super) async fn save(
     let path = Path::new(path);
     let temp_path = PathBuf::from(format!("{}.part", path.display()));
     let started = Instant::now();
-    eprintln!("fetching snapshot from {endpoint}");
+    note!("fetching snapshot from {endpoint}");
     // Large snapshots take a long time, so apply only a non-default timeout.
     let limit = global.command_timeout;
     let limit = if duration::parse(COMMAND_TIMEOUT) == Ok(limit) { Duration::MAX } else { limit };
@@ -61,7 +62,7 @@ pub(super) async fn save(
         let fetched = fetch(client, &temp_path).await;
         match fetched.as_ref().err().and_then(|refusal| as_owner(global, endpoint, refusal)) {
             Some(global) => {
-                eprintln!("using the development cluster's certificate {}", global.cert);
+                note!("using the development cluster's certificate {}", global.cert);
                 fetch(&Client::new(&global)?, &temp_path).await
             }
             None => fetched,
@@ -81,7 +82,7 @@ pub(super) async fn save(
         Exit::new(FAILED, format!("could not rename {} ({error})", temp_path.display()))
     })?;
     let elapsed = duration::format(started.elapsed());
-    eprintln!("fetched snapshot: {} in {elapsed}", byte_size(bytes));
+    note!("fetched snapshot: {} in {elapsed}", byte_size(bytes));
     super::write(format!("Snapshot saved at {}\n", path.display()).as_bytes())?;
     if version.is_empty() {
         return Ok(());
@@ -166,10 +167,11 @@ fn restore_file(args: &RestoreArgs) -> Result<(), Exit> {
         return Err(Exit::bad_args("snapshot restore requires exactly one argument"));
     };
     let bump = match (args.bump_revision, args.mark_compacted) {
-        (0, false) => None,
-        (0, true) => return Err(Exit::bad_args("--mark-compacted required --bump-revision")),
-        (_, false) => return Err(Exit::bad_args("--bump-revision required --mark-compacted")),
-        (amount, true) => Some(RevisionBump { amount }),
+        (Some(0), true) => return Err(Exit::bad_args("--mark-compacted required --bump-revision")),
+        (Some(1..), false) => {
+            return Err(Exit::bad_args("--bump-revision required --mark-compacted"));
+        }
+        (bump, _) => bump,
     };
     let invalid_flag =
         |flag: &str, error: &dyn std::fmt::Display| Exit::bad_args(format!("--{flag}: {error}"));
@@ -190,19 +192,21 @@ fn restore_file(args: &RestoreArgs) -> Result<(), Exit> {
         &RestoreOptions { file: file.into(), skip_hash_check: args.skip_hash_check, bump },
     );
     let restored = restored.map_err(to_exit)?;
-    eprintln!(
-        "restored {} at revision {}: {} changes, {} leases; start the member with --data-dir={}",
-        file,
-        restored.revision,
+    note!(
+        "restored {file}: {} changes, {} leases; {}. Start the member with 'tripod serve --data-dir={}'",
         restored.changes,
         restored.leases,
-        config.data_dir.display()
+        bump.map_or(
+            "the revision will jump, so that clients read everything again".to_owned(),
+            |_| format!("the revision is {}", restored.revision)
+        ),
+        tripod::text::shell_quote(&config.data_dir)
     );
     if restored.auth_enabled {
-        eprintln!("authentication is enabled; restored {} users", restored.users);
+        note!("authentication is enabled; restored {} users", restored.users);
     }
     if restored.orphans > 0 {
-        eprintln!(
+        note!(
             "warning: {} keys referenced leases that are missing from the snapshot",
             restored.orphans
         );

@@ -6,7 +6,7 @@
 
 use std::{
     ffi::OsString,
-    io::{BufRead, stdin},
+    io::{self, IsTerminal as _, stdin},
     os::unix::ffi::OsStringExt as _,
 };
 
@@ -26,8 +26,11 @@ use super::{
 };
 use crate::remote::client::Retry;
 
-/// Maximum number of lines per block. Any server would reject a transaction this large.
-const BLOCK_LINES_MAX: usize = 100_000;
+/// Maximum size of piped input. Any server would reject a transaction this large.
+const INPUT_BYTES_MAX: u64 = 64 << 20;
+
+const BLOCKS: &str = "write the comparisons, the requests for success and those for failure, \
+                      each followed by one blank line";
 
 /// One request line.
 #[derive(Debug, Parser)]
@@ -43,18 +46,18 @@ pub(super) async fn run(session: &Session, args: TxnArgs) -> Result<(), Exit> {
     if !args.args.is_empty() {
         return Err(Exit::bad_args("txn command does not accept argument"));
     }
-    let mut input = stdin().lock();
     let prompt = |text: &str| {
         if args.interactive { super::write(format!("{text}\n").as_bytes()) } else { Ok(()) }
     };
-    prompt("compares:")?;
-    let compare = read_block(&mut input, parse_compare)?;
-    prompt("success requests (get, put, del):")?;
-    let success = read_block(&mut input, parse_operation)?;
-    prompt("failure requests (get, put, del):")?;
-    let failure = read_block(&mut input, parse_operation)?;
-    drop(input);
-    let request = TxnRequest { compare, success, failure };
+    let request = if stdin().is_terminal() {
+        read_request(&mut (1..).zip(stdin().lines()), prompt)?
+    } else {
+        let text = tripod::text::read_from(stdin(), INPUT_BYTES_MAX);
+        parse(
+            &text.map_err(|error| invalid(format!("cannot read the transaction: {error}")))?,
+            prompt,
+        )?
+    };
     let response = session.client.call(Retry::Never, &request).await?;
     session.print(&Output::Txn(&response))
 }
@@ -63,27 +66,44 @@ fn invalid(message: impl Into<String>) -> Exit {
     Exit::new(INVALID_INPUT, message)
 }
 
-/// Parses lines up to the next blank line. As in etcdctl, reaching EOF first is an error.
+/// Parses a transaction that nothing follows.
+fn parse(text: &str, prompt: impl Fn(&str) -> Result<(), Exit>) -> Result<TxnRequest, Exit> {
+    let mut lines = (1..).zip(text.lines().map(|line| Ok(line.to_owned())));
+    let request = read_request(&mut lines, prompt)?;
+    match lines.find(|(_, line)| line.as_ref().is_ok_and(|line| !line.trim().is_empty())) {
+        Some((number, _)) => {
+            Err(invalid(format!("line {number} follows the end of the transaction; {BLOCKS}")))
+        }
+        None => Ok(request),
+    }
+}
+
+/// Reads the three blocks from numbered lines.
+fn read_request(
+    lines: &mut impl Iterator<Item = (u64, io::Result<String>)>,
+    prompt: impl Fn(&str) -> Result<(), Exit>,
+) -> Result<TxnRequest, Exit> {
+    prompt("compares:")?;
+    let compare = read_block(lines, parse_compare)?;
+    prompt("success requests (get, put, del):")?;
+    let success = read_block(lines, parse_operation)?;
+    prompt("failure requests (get, put, del):")?;
+    Ok(TxnRequest { compare, success, failure: read_block(lines, parse_operation)? })
+}
+
+/// Parses lines up to the next blank one. Input without it may have been cut off.
 fn read_block<T>(
-    input: &mut impl BufRead,
+    lines: &mut impl Iterator<Item = (u64, io::Result<String>)>,
     parse: impl Fn(&str) -> Result<T, Exit>,
 ) -> Result<Vec<T>, Exit> {
-    let mut lines = Vec::new();
-    loop {
-        let mut line = String::new();
-        let read = input.read_line(&mut line).map_err(|error| invalid(error.to_string()))?;
-        if read == 0 || !line.ends_with('\n') {
-            return Err(invalid("EOF"));
+    let mut block = Vec::new();
+    for (_, line) in lines {
+        match line.map_err(|error| invalid(error.to_string()))?.trim() {
+            "" => return Ok(block),
+            line => block.push(parse(line)?),
         }
-        let line = line.trim();
-        if line.is_empty() {
-            return Ok(lines);
-        }
-        if lines.len() == BLOCK_LINES_MAX {
-            return Err(invalid(format!("more than {BLOCK_LINES_MAX} lines in one block")));
-        }
-        lines.push(parse(line)?);
     }
+    Err(invalid(format!("the input ends before the transaction does; {BLOCKS}")))
 }
 
 /// Parses a comparison such as `mod("key") > "0"`.
@@ -98,8 +118,13 @@ fn parse_compare(line: &str) -> Result<Compare, Exit> {
         go::unquote_prefix(rest.trim_start()).ok_or_else(|| parse_error(b"", "", b""))?;
     let rest = rest.strip_prefix(')').ok_or_else(|| parse_error(&key, "", b""))?.trim_start();
     let (op, rest) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
-    let (value, _) =
+    let (value, rest) =
         go::unquote_prefix(rest.trim_start()).ok_or_else(|| parse_error(&key, op, b""))?;
+    if !rest.is_empty() {
+        return Err(invalid(format!(
+            "malformed comparison: {line} (text follows the value; write one comparison per line)"
+        )));
+    }
     let result = match op {
         "=" => CompareResult::Equal,
         "!=" => CompareResult::NotEqual,
@@ -224,10 +249,22 @@ mod tests {
     }
 
     #[test]
-    fn blocks_end_at_empty_lines() {
-        let mut input = &b"a\n b \n\nc"[..];
-        let line = |line: &str| Ok(line.to_owned());
-        assert_eq!(read_block(&mut input, line).unwrap(), ["a", "b"]);
-        assert_eq!(read_block(&mut input, line), Err(invalid("EOF")));
+    fn no_input_is_ignored() {
+        let request =
+            parse("c(\"k\") = \"1\" \r\n \n put r a\n\nget r\ndel r\n\n\n", |_| Ok(())).unwrap();
+        assert_eq!(
+            [request.compare.len(), request.success.len(), request.failure.len()],
+            [1, 1, 2]
+        );
+        for (input, want) in [
+            ("c(\"k\") = \"1\" && c(\"k\") = \"2\"\n\n\n\n", "one comparison per line"),
+            ("\nput r two words\n\n\n", "quote a value"),
+            ("\nget a b c\n\n\n", "needs one argument"),
+            ("c(\"k\") = \"1\"\n\n\nput r yes\n\nput r no\n\n", "line 6 follows the end"),
+            ("\nput r yes\n\nput r no\n", "one blank line"),
+        ] {
+            let message = parse(input, |_| Ok(())).unwrap_err().message;
+            assert!(message.contains(want), "{input}: {message}");
+        }
     }
 }

@@ -31,7 +31,10 @@ use super::{
     go, kv,
     print::Output,
 };
-use crate::remote::error::{Error, ErrorKind};
+use crate::{
+    output::note,
+    remote::error::{Error, ErrorKind},
+};
 
 /// Capacity of the request and input channels.
 const CHANNEL_CAPACITY: usize = 16;
@@ -151,7 +154,7 @@ fn read_lines(env: &EnvRange, sender: &mpsc::Sender<Input>) {
             Some(Ok(line)) => match parse_line(&line, env) {
                 Ok(input) => input,
                 Err(message) => {
-                    eprintln!("{message}");
+                    note!("{message}");
                     continue;
                 }
             },
@@ -294,7 +297,7 @@ impl Stream<'_> {
         if error.kind == ErrorKind::Unavailable {
             return StreamEnd::Reconnect(error.message);
         }
-        eprintln!("watch was canceled ({error})");
+        note!("watch was canceled ({error})");
         StreamEnd::Exit(Exit::new(INTERRUPTED, "watch is canceled by the server"))
     }
 
@@ -370,7 +373,7 @@ impl Stream<'_> {
         index: Option<usize>,
         response: &WatchResponse,
     ) -> Result<(), StreamEnd> {
-        eprintln!("watch was canceled ({})", cancel_text(response));
+        note!("watch was canceled ({})", cancel_text(response));
         self.session.print(&Output::Watch(response))?;
         if let Some(index) = index {
             self.watches[index].canceled = true;
@@ -422,7 +425,7 @@ async fn run_command(exec: &[OsString], revision: i64, event: &Event) -> Result<
         Err(error) => error.to_string(),
     };
     let words: Vec<String> = exec.iter().map(|word| go::quote(word.as_encoded_bytes())).collect();
-    eprintln!("command [{}] error ({reason})", words.join(" "));
+    note!("command [{}] error ({reason})", words.join(" "));
     Err(Exit::silent(FAILED).into())
 }
 

@@ -1,14 +1,12 @@
 //! Reads etcd's YAML configuration file into a layer.
 
-use serde_json::{Map, Value};
+use serde_json::Value;
+use tripod::config::input;
 
 use super::{
     Action, FlagError, Kind, Layer, Notice, all_flags, check, check_alias_conflicts, find, gates,
     hint, insert,
 };
-
-/// Maximum file size. A typical file is a few kilobytes.
-const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// File-only keys that are accepted but ignored.
 const REMOVED_KEYS: [&str; 3] = ["log-package-levels", "debug", "grpc-additional-server-options"];
@@ -30,13 +28,7 @@ const SECTIONS: &[&str] = &[
 /// Reads the file at `path`.
 pub(super) fn read(path: &str, notices: &mut Vec<Notice>) -> Result<Layer, FlagError> {
     let io = |source| FlagError::ReadFile { path: path.to_owned(), source };
-    let bytes = std::fs::metadata(path).map_err(io)?.len();
-    if bytes > FILE_BYTES_MAX {
-        let reason =
-            format!("the file is {bytes} bytes, which exceeds the limit of {FILE_BYTES_MAX}");
-        return Err(FlagError::File { path: path.to_owned(), reason });
-    }
-    let text = std::fs::read_to_string(path).map_err(io)?;
+    let text = tripod::text::read(path).map_err(io)?;
     parse_layer(&text, path, notices)
 }
 
@@ -47,16 +39,16 @@ pub(super) fn parse_layer(
     notices: &mut Vec<Notice>,
 ) -> Result<Layer, FlagError> {
     let invalid = |reason: String| FlagError::File { path: path.to_owned(), reason };
-    let parsed: Option<Map<String, Value>> =
-        serde_saphyr::from_str(text).map_err(|error| invalid(error.to_string()))?;
-    let parsed = parsed.unwrap_or_default().into_iter();
-    let entries: Vec<_> =
-        parsed.filter_map(|(key, value)| Some((key, without_unset(value)?))).collect();
+    let settings = input::settings(text).map_err(|error| invalid(error.to_string()))?.into_iter();
+    let entries: Vec<_> = settings
+        .filter_map(|(line, key, value)| Some((line, key, without_unset(value)?)))
+        .collect();
     let values: Vec<_> =
-        entries.iter().map(|(key, value)| (key.as_str(), to_flag_value(value))).collect();
+        entries.iter().map(|(_, key, value)| (key.as_str(), to_flag_value(value))).collect();
     check_alias_conflicts(values.iter().map(|(key, value)| (*key, value.as_str())))?;
     let mut layer = Layer::new();
-    for (key, value) in entries {
+    for (line, key, value) in entries {
+        let invalid = |reason| invalid(format!("line {line}: {key}: {reason}"));
         match action_for_key(&key) {
             Some(Action::Set("feature-gates")) => {
                 gates::parse(&to_flag_value(&value), &mut layer, notices).map_err(invalid)?;
@@ -66,7 +58,7 @@ pub(super) fn parse_layer(
                 let value = coerce(&key, value);
                 let mut single = Layer::new();
                 insert(&mut single, target, value.clone());
-                check(single).map_err(|reason| invalid(format!("{key}: {reason}")))?;
+                check(single).map_err(invalid)?;
                 merge(&mut layer, target, value).map_err(invalid)?;
             }
             Some(Action::Ignored(reason)) => {
@@ -80,7 +72,7 @@ pub(super) fn parse_layer(
             }
             None => {
                 let hint = hint(&key);
-                return Err(FlagError::UnknownKey { key, path: path.to_owned(), hint });
+                return Err(FlagError::UnknownKey { key, line, path: path.to_owned(), hint });
             }
         }
     }
@@ -189,13 +181,14 @@ mod tests {
             ("initial-cluster" | "initial-learners", _) => "a=http://127.0.0.1:2380",
             ("center-members", _) => "a=east/production@http://127.0.0.1:2379",
             ("feature-gates", _) => "LeaseCheckpoint=true",
+            ("client-cert-default-role", _) => "viewer",
             ("tls-max-version", _) => "TLS1.3",
             _ if !flag.default.is_empty() => flag.default,
             (_, Kind::Bool) => "true",
             (_, Kind::Dur) => "7s",
             (_, Kind::List) => "a,b",
             (_, Kind::Url) => "http://127.0.0.1:2379",
-            (_, Kind::Str | Kind::Int | Kind::Uint | Kind::Uint32) => "7",
+            (_, Kind::Str | Kind::Amount | Kind::Int | Kind::Uint | Kind::Uint32) => "7",
         }
     }
 

@@ -7,7 +7,7 @@
 
 use super::{Action, Flag, Kind};
 
-use Kind::{Bool, Dur, Int, List, Str, Uint, Uint32, Url};
+use Kind::{Amount, Bool, Dur, Int, List, Str, Uint, Uint32, Url};
 
 /// Defines a flag that sets the configuration key `key`.
 const fn set(
@@ -63,15 +63,15 @@ static MEMBER: &[Flag] = &[
     set(&["wal-dir"], "wal-dir", Str, "", "Dedicated WAL directory; by default the WAL is in the data directory."),
     set(&["snapshot-count"], "snapshot-count", Uint, "10000", "Number of applied entries that triggers a snapshot."),
     set(&["snapshot-catchup-entries", "experimental-snapshot-catchup-entries"], "snapshot-catchup-entries", Uint, "5000", "Number of entries retained after a snapshot for slow followers."),
-    set(&["heartbeat-interval"], "heartbeat-interval", Uint, "100", "Heartbeat interval in milliseconds."),
-    set(&["election-timeout"], "election-timeout", Uint, "1000", "Election timeout in milliseconds."),
+    set(&["heartbeat-interval"], "heartbeat-interval", Amount, "100", "Heartbeat interval in milliseconds."),
+    set(&["election-timeout"], "election-timeout", Amount, "1000", "Election timeout in milliseconds."),
     set(&["listen-peer-urls"], "listen-peer-urls", Url, "http://localhost:2380", "URLs to listen on for peers."),
     set(&["listen-client-urls"], "listen-client-urls", Url, "http://localhost:2379", "URLs to listen on for gRPC clients, and for HTTP clients unless --listen-client-http-urls is set."),
     set(&["listen-client-http-urls"], "listen-client-http-urls", Url, "", "URLs to listen on for HTTP clients only."),
-    set(&["quota-backend-bytes"], "quota-backend-bytes", Int, "0", "Storage size in bytes above which writes are rejected (0: 2 GiB, negative: no limit)."),
+    set(&["quota-backend-bytes"], "quota-backend-bytes", Amount, "0", "Storage size in bytes above which writes are rejected (0: 2 GiB, negative: no limit)."),
     set(&["max-txn-ops"], "max-txn-ops", Uint32, "128", "Maximum number of operations in a transaction."),
-    set(&["max-request-bytes"], "max-request-bytes", Uint32, "1572864", "Maximum size of a client request in bytes, up to 10 MiB."),
-    set(&["memory-limit-bytes"], "memory-limit-bytes", Uint, "0", "Memory that this process may use; the Kubernetes API refuses work before it is reached (0: that of the cgroup or machine)."),
+    set(&["max-request-bytes"], "max-request-bytes", Amount, "1572864", "Maximum size of a client request in bytes, up to 10 MiB."),
+    set(&["memory-limit-bytes"], "memory-limit-bytes", Amount, "0", "Memory that this process may use; the Kubernetes API refuses work before it is reached (0: that of the cgroup or machine)."),
     set(&["max-delete-keys"], "max-delete-keys", Uint32, "250000", "Maximum number of keys that a request deletes or a lease holds; a delete pauses all writes (0: no limit)."),
     set(&["max-concurrent-streams", "experimental-max-concurrent-streams"], "max-concurrent-streams", Uint32, "4294967295", "Maximum number of concurrent streams per client connection."),
     set(&["enable-grpc-gateway"], "enable-grpc-gateway", Bool, "true", "Serve the HTTP/JSON gateway."),
@@ -95,21 +95,22 @@ static MEMBER: &[Flag] = &[
     set(&["service-network"], "orchestrator.service-network", Str, "10.96.0.0/16", "CIDR range for Service cluster IPs."),
     set(&["load-balancer-pools"], "orchestrator.load-balancer-pools", List, "", "Addresses for LoadBalancer Services, as [CENTER=]l2:RANGE or [CENTER=]l3:RANGE; none are assigned if unset."),
     set(&["sim-nodes"], "orchestrator.sim-nodes", Uint32, "0", "Number of simulated nodes, which run no containers."),
-    set(&["pod-security-level"], "orchestrator.pod-security-level", Str, "privileged", "Pod Security level of unlabeled namespaces other than kube-system: 'privileged', 'baseline' or 'restricted'."),
-    set(&["namespace-storage-bytes"], "orchestrator.namespace-storage-bytes", Int, "0", "Storage limit of each namespace (0: 128 MiB plus 512 KiB per node; negative: no limit)."),
+    set(&["pod-security-level"], "orchestrator.pod-security-level", Str, "baseline", "Pod Security level of unlabeled namespaces other than kube-system: 'privileged', 'baseline' or 'restricted'."),
+    set(&["namespace-storage-bytes"], "orchestrator.namespace-storage-bytes", Amount, "0", "Storage limit of each namespace (0: 128 MiB plus 512 KiB per node; negative: no limit)."),
     set(&["kubernetes-certificate-lifetime"], "orchestrator.certificate-lifetime", Dur, "8760h0m0s", "Lifetime of the certificates that the Kubernetes CAs issue; they are renewed halfway."),
     set(&["default-storage-class"], "orchestrator.default-storage-class", Bool, "true", "Create the default StorageClass tripod-local, whose volumes are directories on one node."),
-    set(&["encryption-key-file"], "orchestrator.encryption-key-file", Str, "", "Keys that encrypt Kubernetes Secrets and the cluster's private keys at rest (see 'tripod encryption')."),
+    set(&["encryption-key-file"], "orchestrator.encryption-key-file", Str, "", "Keys that encrypt Kubernetes Secrets and the cluster's private keys at rest (see 'tripod encryption'); a single member without scheduled backups generates encryption.keys in its data directory."),
+    set(&["encryption"], "orchestrator.encryption", Bool, "true", "Require or generate --encryption-key-file; false stores Secrets in plaintext."),
     set(&["safe-mode"], "orchestrator.safe-mode", Bool, "false", "Serve the Kubernetes API without running the controllers and the scheduler on this member."),
     set(&["enable-metrics-api"], "orchestrator.enable-metrics-api", Bool, "true", "Serve the built-in metrics.k8s.io API, which kubectl top uses."),
-    set(&["allow-anonymous-admin"], "orchestrator.allow-anonymous-admin", Bool, "false", "Let unauthenticated clients manage members and users although the Kubernetes API is enabled."),
+    set(&["allow-anonymous-admin"], "orchestrator.allow-anonymous-admin", Bool, "false", "Let unauthenticated clients read Kubernetes objects other than Secrets, and manage members and users, although the Kubernetes API is enabled."),
     set(&["oidc-issuer-url"], "oidc.issuer-url", Str, "", "HTTPS URL of the OpenID Connect provider with which people sign in to the Kubernetes API."),
     set(&["oidc-client-id"], "oidc.client-id", Str, "", "Audience that ID tokens must have."),
     set(&["oidc-ca-file"], "oidc.ca-file", Str, "", "CAs of the OpenID Connect provider; by default, those of the system."),
     set(&["oidc-username-claim"], "oidc.username-claim", Str, "sub", "Claim of an ID token with the user name."),
     set(&["oidc-username-prefix"], "oidc.username-prefix", Str, "", "Prefix of such user names, or '-' for none; by default 'ISSUER#', unless the claim is 'email'."),
     set(&["oidc-groups-claim"], "oidc.groups-claim", Str, "", "Claim of an ID token with the groups."),
-    set(&["oidc-groups-prefix"], "oidc.groups-prefix", Str, "", "Prefix of such groups. Without one, the provider can name system:masters."),
+    set(&["oidc-groups-prefix"], "oidc.groups-prefix", Str, "", "Prefix of such groups. Groups that would start with system: are dropped."),
     set(&["oidc-required-claim"], "oidc.required-claims", List, "", "Claims that ID tokens must have, as NAME=VALUE."),
     set(&["oidc-signing-algs"], "oidc.signing-algs", List, "RS256", "Accepted signature algorithms of ID tokens."),
     set(&["authentication-config"], "authentication.config-file", Str, "", "AuthenticationConfiguration file of the Kubernetes API, with providers of ID tokens and rules for their claims; read at startup."),
@@ -137,7 +138,8 @@ static CLUSTERING: &[Flag] = &[
     set(&["discovery-srv-name"], "discovery-srv-name", Str, "", "SRV service name suffix, as in _etcd-server-ssl-NAME._tcp."),
     set(&["initial-cluster-state"], "initial-cluster-state", Str, "new", "'new' to bootstrap a cluster, 'existing' to join one."),
     set(&["auto-join"], "auto-join", Bool, "false", "Without data, join the members of --initial-cluster under a new ID, and bootstrap only if all report that they have none; set it on every member."),
-    set(&["initial-cluster-token"], "initial-cluster-token", Str, "etcd-cluster", "Token that distinguishes clusters bootstrapped with the same URLs."),
+    set(&["allow-partial-bootstrap"], "allow-partial-bootstrap", Bool, "false", "Found a cluster although some initial members do not answer; only for a first start, since one of them may have the data."),
+    set(&["initial-cluster-token"], "initial-cluster-token", Str, "etcd-cluster", "Token that distinguishes clusters bootstrapped with the same URLs; --auto-join admits only members with the same one."),
     set(&["advertise-client-urls"], "advertise-client-urls", Url, "http://localhost:2379", "Client URLs advertised to clients and other members."),
     set(&["strict-reconfig-check"], "strict-reconfig-check", Bool, "true", "Reject membership changes that would cause a loss of quorum."),
     set(&["cluster-version-max"], "cluster-version-max", Uint32, "", "Keep the cluster version from rising above this, so that an upgrade can still be rolled back; defaults to the highest that this build supports."),
@@ -154,6 +156,7 @@ static SECURITY: &[Flag] = &[
     set(&["client-key-file"], "client-transport-security.client-key-file", Str, "", "Private key for --client-cert-file."),
     set(&["client-cert-auth"], "client-transport-security.client-cert-auth", Bool, "false", "Require client certificates."),
     set(&["client-cert-roles"], "client-cert-roles", Bool, "false", "Restrict clients to the role in their certificate's Organization: tripod:operators, tripod:applications, tripod:viewers or tripod:members."),
+    set(&["client-cert-default-role"], "client-cert-default-role", Str, "", "Role of a certificate whose Organization names none: operator, application or viewer."),
     set(&["client-crl-file"], "client-transport-security.crl-file", Str, "", "Certificate revocation list for client certificates."),
     set(&["client-cert-allowed-hostname"], "client-transport-security.allowed-hostname", List, "", "Allowed host names in client certificates."),
     set(&["trusted-ca-file"], "client-transport-security.trusted-ca-file", Str, "", "CA bundle for verifying client certificates."),
@@ -180,10 +183,10 @@ static SECURITY: &[Flag] = &[
 #[rustfmt::skip]
 static AUTH: &[Flag] = &[
     set(&["auth-token"], "auth-token", Str, "simple", "Token type: 'simple' or 'jwt,pub-key=..,priv-key=..,sign-method=..,ttl=..'."),
-    set(&["auth-token-ttl"], "auth-token-ttl", Uint, "300", "Seconds after which an unused simple token expires."),
+    set(&["auth-token-ttl"], "auth-token-ttl", Amount, "300", "Seconds after which an unused simple token expires."),
     set(&["enable-auth"], "enable-auth", Bool, "false", "Enable authentication before serving; a missing user root is created without a password, for a certificate with that common name."),
     set(&["bcrypt-cost"], "bcrypt-cost", Uint32, "10", "bcrypt cost for password hashes (4 to 31)."),
-    set(&["cors"], "cors", Str, "*", "Comma-separated allowed CORS origins."),
+    set(&["cors"], "cors", Str, "", "Comma-separated origins of the web pages that may use the client port, or * for any."),
 ];
 
 #[rustfmt::skip]
@@ -211,7 +214,7 @@ static STORE: &[Flag] = &[
     set(&["watch-progress-notify-interval", "experimental-watch-progress-notify-interval"], "watch-progress-notify-interval", Dur, "10m", "Interval between watch progress notifications."),
     set(&["compaction-batch-limit", "experimental-compaction-batch-limit"], "compaction-batch-limit", Uint32, "1000", "Maximum number of keys processed per compaction batch."),
     set(&["compaction-sleep-interval", "experimental-compaction-sleep-interval"], "compaction-sleep-interval", Dur, "10ms", "Delay between compaction batches."),
-    set(&["corrupt-check-time", "experimental-corrupt-check-time"], "corrupt-check-time", Dur, "0s", "Interval between corruption checks across members (0: disabled)."),
+    set(&["corrupt-check-time", "experimental-corrupt-check-time"], "corrupt-check-time", Dur, "1h", "Interval between corruption checks across members (0: disabled)."),
     set(&["compact-hash-check-time", "experimental-compact-hash-check-time"], "compact-hash-check-time", Dur, "1m", "Interval between compaction hash checks across members."),
     set(&["experimental-compact-hash-check-enabled"], "compact-hash-check", Bool, "false", "Enable the CompactHashCheck feature gate."),
     set(&["experimental-initial-corrupt-check"], "initial-corrupt-check", Bool, "false", "Enable the InitialCorruptCheck feature gate."),
@@ -226,8 +229,8 @@ static BACKUP: &[Flag] = &[
     set(&["backup-keep"], "backup.keep", Uint32, "24", "Number of backups to keep (0: no limit)."),
     set(&["backup-keep-for"], "backup.keep-for", Dur, "0s", "Age at which a backup is deleted (0: no limit)."),
     set(&["backup-max-age"], "backup.max-age", Dur, "0s", "Age of the newest backup that raises the BACKUP alarm (0: two intervals plus a minute)."),
-    set(&["backup-bytes-per-second"], "backup.bytes-per-second", Uint, "16777216", "Limit on the rate at which a backup reads and writes (0: no limit)."),
-    set(&["backup-reserve-bytes"], "backup.reserve-bytes", Uint, "1073741824", "Free space that a backup leaves on any disk that it writes to."),
+    set(&["backup-bytes-per-second"], "backup.bytes-per-second", Amount, "16777216", "Limit on the rate at which a backup reads and writes (0: no limit)."),
+    set(&["backup-reserve-bytes"], "backup.reserve-bytes", Amount, "1073741824", "Free space that a backup leaves on any disk that it writes to."),
     set(&["backup-s3-endpoint"], "backup.s3-endpoint", Str, "", "URL of the S3 service."),
     set(&["backup-s3-region"], "backup.s3-region", Str, "us-east-1", "Region for which S3 requests are signed."),
     set(&["backup-s3-credentials-file"], "backup.s3-credentials-file", Str, "", "File with the S3 keys, in the format of ~/.aws/credentials."),

@@ -35,15 +35,15 @@ pub(super) fn parse(kind: Kind, text: &str) -> Result<Value, String> {
             let value = if negative { -magnitude } else { magnitude };
             i64::try_from(value).map(Value::from).map_err(|_| RANGE_ERROR.to_owned())
         }
-        Kind::Dur => match duration::parse(text) {
-            Ok(_) => Ok(Value::from(text)),
-            Err(duration::DurationError::Negative(_)) => Err("must not be negative".to_owned()),
-            Err(_) => Err(PARSE_ERROR.to_owned()),
-        },
+        Kind::Amount => Ok(parse(Kind::Int, text).unwrap_or_else(|_| text.into())),
+        Kind::Dur => duration::parse(text).map(|_| text.into()).map_err(|error| error.to_string()),
         Kind::Str => Ok(Value::from(text)),
-        Kind::List => {
-            Ok(text.split(',').filter(|item| !item.is_empty()).map(Value::from).collect())
-        }
+        Kind::List => Ok(text
+            .split(',')
+            .map(str::trim)
+            .filter(|item| !item.is_empty())
+            .map(Value::from)
+            .collect()),
         Kind::Url => match text.parse::<Urls>() {
             Ok(_) => Ok(Value::from(text)),
             Err(error) => Err(error.to_string()),

@@ -2,7 +2,9 @@
 
 use std::{io::Write as _, path::PathBuf, process::ExitCode};
 
-use crate::EXIT_FAILURE;
+use rustix::fs::{FileType, Mode, fchmod, fstat};
+
+use crate::{EXIT_FAILURE, output::note};
 
 /// Arguments of `kubeconfig`.
 #[derive(Clone, Debug, clap::Args)]
@@ -22,7 +24,7 @@ pub(crate) fn run(args: &KubeconfigArgs) -> ExitCode {
     let text = match std::fs::read_to_string(&path) {
         Ok(text) => text,
         Err(error) => {
-            eprintln!(
+            note!(
                 "failed to read {}: {error}; the file is created when a member starts with \
                  --orchestrator-listen",
                 path.display()
@@ -31,6 +33,13 @@ pub(crate) fn run(args: &KubeconfigArgs) -> ExitCode {
         }
     };
     let text = args.server.as_ref().map(|server| with_server(&text, server)).unwrap_or(text);
+    // The shell creates the target of a redirection with the umask, which lets everyone read the key.
+    if fstat(std::io::stdout()).is_ok_and(|it| FileType::from_raw_mode(it.st_mode).is_file())
+        && let Err(error) = fchmod(std::io::stdout(), Mode::RUSR | Mode::WUSR)
+    {
+        note!("cannot make the output file private: {error}; write to a file that you own");
+        return ExitCode::from(EXIT_FAILURE);
+    }
     // Ignore a closed pipe.
     let _ = std::io::stdout().write_all(text.as_bytes());
     ExitCode::SUCCESS

@@ -17,7 +17,7 @@ use tripod_agent::{
 };
 use tripod_control_plane::ca;
 
-use crate::{EXIT_FAILURE, logging, signals::StopSignals};
+use crate::{EXIT_FAILURE, logging, output::note, signals::StopSignals};
 
 /// Number of worker threads. Two, because one may block on disk I/O.
 const WORKER_THREADS: usize = 2;
@@ -66,11 +66,11 @@ pub(crate) struct NodeArgs {
     #[arg(long, value_name = "PATTERN", value_delimiter = ',')]
     allowed_unsafe_sysctls: Vec<String>,
     /// Apply the RuntimeDefault seccomp profile to containers that specify none
-    #[arg(long)]
+    #[arg(long, value_name = "BOOL", default_value_t = true, default_missing_value = "true", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set)]
     seccomp_default: bool,
-    /// Limit on the processes and threads of each pod [default: none]
-    #[arg(long, value_name = "COUNT")]
-    pod_max_pids: Option<NonZeroU32>,
+    /// Limit on the processes and threads of each pod; 0 for none
+    #[arg(long, value_name = "COUNT", default_value_t = 4096)]
+    pod_max_pids: u32,
     /// CNI configuration list to use instead of the default plugin chain, with placeholders for the
     /// node's pod CIDR, MTU and address
     #[arg(long, value_name = "FILE")]
@@ -131,7 +131,7 @@ pub(crate) fn run(args: NodeArgs) -> ExitCode {
     match start(args) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("{error:#}");
+            note!("{error:#}");
             ExitCode::from(EXIT_FAILURE)
         }
     }
@@ -142,7 +142,7 @@ pub(crate) fn run_dns_standby() -> ExitCode {
     match tripod_agent::run_dns_standby(Arc::new(AgentTls)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("failed to run the DNS standby, which only 'tripod node' starts: {error}");
+            note!("failed to run the DNS standby, which only 'tripod node' starts: {error}");
             ExitCode::from(EXIT_FAILURE)
         }
     }
@@ -224,7 +224,7 @@ fn options(args: NodeArgs) -> anyhow::Result<Options> {
         metrics_port: args.metrics_port,
         allowed_unsafe_sysctls: args.allowed_unsafe_sysctls,
         seccomp_default: args.seccomp_default,
-        pod_pids_max: args.pod_max_pids,
+        pod_pids_max: NonZeroU32::new(args.pod_max_pids),
         labels: args.labels,
         cni,
         cni_bin_dir: args.cni_bin_dir.map(std::path::absolute).transpose()?,

@@ -22,7 +22,7 @@ use tripod_control_plane::{
 };
 
 use super::node::AgentTls;
-use crate::EXIT_FAILURE;
+use crate::{EXIT_FAILURE, output::note};
 
 const PATH: &str = "/tripod.io/credentials";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -88,7 +88,7 @@ pub(crate) fn run(command: RotateCommand) -> ExitCode {
     match crate::runtime().and_then(|runtime| runtime.block_on(Box::pin(execute(command)))) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("{error:#}");
+            note!("{error:#}");
             ExitCode::from(EXIT_FAILURE)
         }
     }
@@ -193,7 +193,7 @@ impl StepArgs {
                 self.wait(None, true).await.with_context(refused)?;
                 ensure!(!is_ca || self.api.is_signed_by(&status.issuer)?, STALE_KUBECONFIG);
                 let grace_period = duration::format(self.grace_period);
-                eprintln!("giving pods {grace_period} to reread their credentials");
+                note!("giving pods {grace_period} to reread their credentials");
                 tokio::time::sleep(self.grace_period).await;
             }
         }
@@ -216,7 +216,7 @@ impl StepArgs {
             let outcome = tokio::time::timeout(self.timeout.min(FORCED_WAIT_MAX), followed).await;
             // If the API is at fault, the next call reports it.
             if !matches!(outcome, Ok(Ok(_))) {
-                eprintln!("going on because of --force");
+                note!("going on because of --force");
             }
         }
         self.wait(Some(path), false).await
@@ -242,7 +242,7 @@ impl StepArgs {
                 );
             }
             if reason != shown {
-                eprintln!("{reason}");
+                note!("{reason}");
                 shown = reason;
             }
             tokio::time::sleep(POLL_INTERVAL).await;

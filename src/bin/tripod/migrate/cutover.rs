@@ -3,18 +3,17 @@
 //! Invariant: at most one of them accepts writes. Each attempt has a fence at the target, and an alarm
 //! of its own that stops the source. An alarm is cleared only once its attempt cannot open the target.
 
-use std::{
-    mem::take,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use futures::future::OptionFuture;
 use tokio::time::{sleep, timeout};
 use tripod_storage::{Revision, migration::Step};
 
 use super::{Migration, follower::Follower, source::Source, target::State, transient};
 use crate::{
     output::{print_line, print_progress},
+    remote::client::Client,
     signals::StopSignals,
 };
 
@@ -36,6 +35,8 @@ struct Cutover<'a> {
     follower: Option<Follower<'a>>,
     /// The target's state after the fence.
     fenced: State,
+    /// The revision to which a restore has last bumped the source, or 0.
+    bump: Revision,
     has_sent_open: bool,
     /// The requests to stop the source that have not been answered, and so may still arrive.
     unanswered: u32,
@@ -51,8 +52,9 @@ impl Migration {
             ));
             return Ok(());
         }
-        let mut is_first = true;
-        let mut cutover = self.retry(async || self.prepare(take(&mut is_first)).await).await?;
+        self.check_portable().await?;
+        let mut bump = None;
+        let mut cutover = self.retry(async || self.prepare(&mut bump).await).await?;
         let mut signals = StopSignals::new()?;
         print_progress("stopping etcd's writes");
         let started = Instant::now();
@@ -86,22 +88,14 @@ impl Migration {
     }
 
     /// Does all that is possible while the source accepts writes.
-    async fn prepare(&self, is_first: bool) -> Result<Cutover<'_>> {
+    async fn prepare(&self, known_bump: &mut Option<Revision>) -> Result<Cutover<'_>> {
         let mut follower = Follower::connect(self).await?;
-        let (alarms, state) = (follower.source.alarms().await?, self.target.state().await?);
-        if let Some(alarm) = alarms.iter().find(|alarm| !state.has_raised(alarm)) {
-            bail!(
-                "etcd has the alarm {}; resolve it, and run this again",
-                alarm.alarm().as_str_name()
-            );
-        }
         // The snapshot also brings etcd's file into memory, which its hash would read page by page.
         // One in every attempt could make each of them fall behind.
-        if is_first {
-            follower.reload_users().await?
-        } else {
-            follower.sync_users().await?
-        }
+        let bump = match *known_bump {
+            None => *known_bump.insert(follower.reload_users().await?),
+            Some(bump) => follower.sync_users().await.map(|()| bump)?,
+        };
         loop {
             let started = Instant::now();
             let revision = follower.catch_up().await?;
@@ -111,7 +105,7 @@ impl Migration {
             self.report(format!("catching up: revision {revision}"));
         }
         let fenced = self.target.fence().await?;
-        Ok(Cutover { follower: Some(follower), fenced, has_sent_open: false, unanswered: 0 })
+        Ok(Cutover { follower: Some(follower), fenced, bump, has_sent_open: false, unanswered: 0 })
     }
 
     /// Stops the source, copies the rest, compares, and opens the target. Returns the revision.
@@ -135,16 +129,16 @@ impl Migration {
         let (leases, source, mut target) = tokio::try_join!(
             follower.source.leases(),
             follower.source.hash(),
-            self.target.hash(revision)
+            self.target.hash(revision, cutover.bump)
         )?;
         if source.compact_revision > target.compact_revision {
             follower.compact(source.compact_revision).await?;
-            target = self.target.hash(revision).await?;
+            target = self.target.hash(revision, cutover.bump).await?;
         }
         let head = follower.source.header().await?;
         ensure!(
             head.revision == revision && follower.source.is_stopped().await?,
-            "etcd still accepts writes; do not disarm its alarm, and resolve any other"
+            "etcd still accepts writes; do not change its alarms during a cutover"
         );
         ensure!(
             (source.hash, source.compact_revision) == (target.hash, target.compact_revision),
@@ -207,9 +201,17 @@ impl Migration {
         );
         ensure!(
             is_stopped,
-            "etcd's alarms have changed after the cutover, so it may accept writes; stop etcd"
+            "etcd's alarms have changed after the cutover, so it accepts writes; stop etcd"
         );
         Ok(())
+    }
+
+    /// Returns a client for `--from` and for the URLs that the source's members advertise. The first
+    /// may be a tunnel or a load balancer, or leave members out.
+    async fn source_members(&self) -> Result<Client> {
+        let mut flags = self.source_flags.clone();
+        flags.endpoints.extend(Source::connect(&self.source).await?.client_urls().await?);
+        Ok(Client::new(&flags)?)
     }
 
     /// Watches over the source after the cutover at `revision`, until it is stopped. One that is
@@ -218,13 +220,16 @@ impl Migration {
         print_progress(&format!(
             "cut over at revision {revision}; checking that no write reaches etcd, until it is stopped"
         ));
-        let mut refusals = 0;
+        let (mut refusals, mut members) = (0, None);
         while refusals < GUARD_REFUSALS_MIN {
             match self.check_source(revision).await {
+                Ok(()) if members.is_none() => members = self.source_members().await.ok(),
                 Ok(()) => refusals = 0,
                 Err(error) if self.may_pass(&error) => {
                     self.source.fail_over(error.to_string());
-                    refusals = if self.source.is_refused_by_all().await { refusals + 1 } else { 0 };
+                    let is_refused =
+                        OptionFuture::from(members.as_ref().map(Client::is_refused_by_all)).await;
+                    refusals = if is_refused == Some(true) { refusals + 1 } else { 0 };
                     self.report(format!(
                         "warning: cannot check etcd: {error:#}; trying again until all its members \
                          refuse connections; if they are off, press Ctrl-C"
@@ -235,7 +240,7 @@ impl Migration {
             sleep(GUARD_INTERVAL).await;
         }
         print_line(
-            "All --from endpoints have stopped. No write was seen to reach etcd after the cutover.",
+            "All of etcd's members refuse connections. No write was seen to reach etcd after the cutover.",
         );
         Ok(())
     }

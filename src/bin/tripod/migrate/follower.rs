@@ -13,7 +13,7 @@ use tripod_storage::{
     KeyValue, Revision,
     bbolt::Reader,
     etcd::{read_auth, read_compact_revision},
-    migration::{Batcher, RetainedKeys, Step, plan},
+    migration::{Batcher, RetainedKeys, Step, check_snapshot, plan, read_bump},
 };
 
 use super::{
@@ -47,7 +47,20 @@ impl<'a> Follower<'a> {
     pub(super) async fn connect(migration: &'a Migration) -> Result<Self> {
         let source = Source::connect(&migration.source).await?;
         let source_id = source.header().await?.cluster_id;
-        let state = migration.target.apply(&Step::Begin { source_id }).await?;
+        let begin = Step::Begin { source_id };
+        let state = migration.target.state().await?;
+        if state.source_id == 0 && state.revision() == 1 {
+            let mut follower = Self { migration, feed: source.watch(0).await?, source, state };
+            let (reader, quota_bytes) =
+                (follower.download().await?, migration.target.quota_bytes().await?);
+            let (verdict, reader) =
+                spawn_blocking(move || (check_snapshot(&reader, quota_bytes), reader)).await?;
+            verdict.context(UNREADABLE)?.context("nothing was copied")?;
+            follower.apply(&begin).await?;
+            follower.load(reader).await?;
+            return Ok(follower);
+        }
+        let state = migration.target.apply(&begin).await?;
         let (revision, latest) = (state.revision(), source.header().await?.revision);
         if state.opened_at().is_some() {
             return Ok(Self { migration, feed: source.watch(0).await?, source, state });
@@ -65,7 +78,7 @@ impl<'a> Follower<'a> {
         let feed = source.watch(if is_far { 0 } else { revision }).await?;
         let mut follower = Self { migration, source, feed, state };
         if is_far {
-            follower.load().await?;
+            follower.load(follower.download().await?).await?;
         }
         Ok(follower)
     }
@@ -102,18 +115,20 @@ impl<'a> Follower<'a> {
     /// Copies the users and roles if they may have changed.
     pub(super) async fn sync_users(&mut self) -> Result<()> {
         if !self.source.has_same_users(&self.state).await? {
-            self.reload_users().await?;
+            self.load_users(&self.download().await?).await?;
         }
         Ok(())
     }
 
-    /// Copies the users and roles from a new snapshot.
-    pub(super) async fn reload_users(&mut self) -> Result<()> {
-        self.load_users(&self.download().await?).await
+    /// Copies the users and roles from a new snapshot, and returns its [bump](read_bump).
+    pub(super) async fn reload_users(&mut self) -> Result<Revision> {
+        let reader = self.download().await?;
+        self.load_users(&reader).await?;
+        spawn_blocking(move || read_bump(&reader)).await?.context(UNREADABLE)
     }
 
-    async fn load(&mut self) -> Result<()> {
-        let (after, mut reader) = (self.state.revision(), self.download().await?);
+    async fn load(&mut self, mut reader: Reader<File>) -> Result<()> {
+        let after = self.state.revision();
         let latest = self.source.header().await?.revision;
         // First, so that the keys are never less protected than at the source.
         self.load_users(&reader).await?;

@@ -13,24 +13,27 @@ use tokio::{
     time::timeout,
 };
 use tonic::{Code, Status, Streaming};
+use tripod::centers::recovery::RequestError;
 use tripod::etcd::proto::{
     etcdserverpb::{
         AlarmMember, AlarmRequest, AlarmType, AuthRoleListRequest, AuthStatusRequest,
-        AuthUserListRequest, HashKvRequest, HashKvResponse, LeaseLeasesRequest,
-        LeaseTimeToLiveRequest, RangeRequest, ResponseHeader, SnapshotRequest, WatchCreateRequest,
-        WatchRequest, WatchResponse, alarm_request::AlarmAction,
+        AuthUserListRequest, HashKvRequest, HashKvResponse, LeaseLeasesRequest, LeaseRevokeRequest,
+        LeaseTimeToLiveRequest, MemberListRequest, RangeRequest, ResponseHeader, SnapshotRequest,
+        WatchCreateRequest, WatchRequest, WatchResponse, alarm_request::AlarmAction,
         maintenance_client::MaintenanceClient, watch_client::WatchClient,
         watch_request::RequestUnion,
     },
     mvccpb::Event,
     unary::{self, Unary},
 };
-use tripod_storage::{LeaseId, Revision};
+use tripod_storage::{LeaseId, Rejected, Revision, migration::STEP_BYTES_MAX};
 
 use super::{target::State, transient};
 use crate::remote::{
     client::{Client, Connection},
+    dial::http_client,
     error::{Error, ErrorKind},
+    flags::GlobalFlags,
 };
 
 /// How long a call may take, and a stream may stall.
@@ -42,7 +45,7 @@ const BUFFER_BYTES: u32 = 256 << 20;
 /// it can write. Several watchers then read consecutive batches.
 const BATCH_REVISIONS: u16 = 1_000;
 const WATCHERS_MAX: usize = 4;
-/// After a larger batch, one watcher continues. Several would only take more memory.
+/// A larger batch is taken in pieces, by one watcher. etcd limits only its number of revisions.
 const BATCH_BYTES_MAX: usize = 8 << 20;
 /// Memory of a decoded event, in addition to its key and value.
 const EVENT_OVERHEAD_BYTES: usize = 320;
@@ -66,11 +69,62 @@ pub(super) struct Feed {
 struct Watch {
     source: Source,
     /// `None` while several watchers catch up.
-    stream: Option<Streaming<WatchResponse>>,
+    stream: Option<Batches>,
     /// The last revision that it has returned, or 0.
     last: Revision,
     /// How many more revisions etcd had, if the last batch was full and small. Otherwise 0.
     lag: Revision,
+}
+
+/// Joins the fragments of a watch's responses, and divides those between revisions instead.
+struct Batches {
+    responses: Streaming<WatchResponse>,
+    /// The events so far, and their size.
+    events: Vec<Event>,
+    bytes: usize,
+}
+
+fn revision(event: &Event) -> Revision {
+    event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
+}
+
+impl Batches {
+    async fn next(&mut self) -> Result<WatchResponse> {
+        loop {
+            let response = self.responses.message().await.map_err(Error::from);
+            let response = response.context("the watch of etcd has failed")?;
+            let mut response = response.ok_or_else(|| transient("etcd has closed the watch"))?;
+            self.bytes += prost::Message::encoded_len(&response);
+            self.events.append(&mut response.events);
+            let last = self.events.last().map_or(0, revision);
+            let whole = self.events.partition_point(|it| !response.fragment || revision(it) < last);
+            if !response.fragment || whole > 0 && self.bytes > BATCH_BYTES_MAX {
+                response.events = self.events.drain(..whole).collect();
+                self.bytes = self.events.iter().map(prost::Message::encoded_len).sum();
+                return Ok(response);
+            }
+            ensure!(
+                self.bytes <= STEP_BYTES_MAX,
+                "revision {last} exceeds 256 MiB; compact etcd, and run this again"
+            );
+        }
+    }
+
+    /// Like [`Batches::next`], for a response that is due.
+    async fn due(mut self) -> Result<WatchResponse> {
+        timeout(STALL_TIMEOUT, self.next())
+            .await
+            .map_err(|_| transient("etcd's watch has stalled"))?
+    }
+}
+
+/// Returns whether the v2 API of `endpoint` lists any key, or asks for a login.
+pub(super) async fn has_v2_keys(endpoint: &str, flags: &GlobalFlags) -> Result<bool> {
+    match http_client(endpoint, flags)?.get::<serde_json::Value>("/v2/keys/", CALL_TIMEOUT).await {
+        Ok(root) => Ok(root["node"]["nodes"].is_array()),
+        Err(RequestError::Rejected { status: status @ (401 | 404), .. }) => Ok(status == 401),
+        Err(error) => Err(anyhow::anyhow!("{endpoint}: {error}")),
+    }
 }
 
 impl Watch {
@@ -82,21 +136,17 @@ impl Watch {
             self.stream = None;
             let starts =
                 (self.last..self.last + self.lag).step_by(usize::from(BATCH_REVISIONS) - 1);
-            let batch =
-                |from| async move { next(&mut source.start_watch(ZERO, from).await?).await };
+            let batch = |from| async move { source.start_watch(ZERO, from).await?.due().await };
             return try_join_all(starts.take(WATCHERS_MAX).map(batch)).await;
         }
         let stream = match &mut self.stream {
             Some(stream) => stream,
             none => none.insert(source.start_watch(ZERO, self.last).await?),
         };
-        let response = stream.message().await.map_err(Error::from);
-        let response = response.context("the watch of etcd has failed")?;
-        Ok(vec![response.ok_or_else(|| transient("etcd has closed the watch"))?])
+        Ok(vec![stream.next().await?])
     }
 
     async fn next(&mut self) -> Result<Vec<Event>> {
-        let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let mut events = Vec::new();
         for response in self.receive().await? {
             if response.canceled || response.compact_revision != 0 {
@@ -104,15 +154,14 @@ impl Watch {
             }
             let [first, last] =
                 [response.events.first(), response.events.last()].map(|it| it.map_or(0, revision));
-            let is_small = prost::Message::encoded_len(&response) <= BATCH_BYTES_MAX;
             events.extend(response.events.into_iter().filter(|it| revision(it) > self.last));
             self.last = self.last.max(last);
-            if last - first + 1 < BATCH_REVISIONS.into() {
+            if response.fragment || last - first + 1 < BATCH_REVISIONS.into() {
                 // The next batch would not continue this one.
                 self.lag = 0;
                 break;
             }
-            self.lag = response.header.filter(|_| is_small).map_or(0, |it| it.revision - self.last);
+            self.lag = response.header.map_or(0, |it| it.revision - self.last);
         }
         Ok(events)
     }
@@ -164,20 +213,21 @@ impl Source {
             result => return result.map(|_| None),
         }
         // Only a watch reports it cheaply.
-        let mut responses = self.start_watch(Bytes::new(), revision).await?;
-        Ok(Some(next(&mut responses).await?.compact_revision).filter(|it| *it > revision))
+        let response = self.start_watch(Bytes::new(), revision).await?.due().await?;
+        Ok(Some(response.compact_revision).filter(|it| *it > revision))
     }
 
     /// Returns a watch's responses after the one that confirms it.
-    async fn start_watch(
-        &self,
-        range_end: Bytes,
-        from: Revision,
-    ) -> Result<Streaming<WatchResponse>> {
-        let create =
-            WatchCreateRequest { key: ZERO, range_end, start_revision: from, ..Default::default() };
+    async fn start_watch(&self, range_end: Bytes, from: Revision) -> Result<Batches> {
+        let create = WatchCreateRequest {
+            key: ZERO,
+            range_end,
+            start_revision: from,
+            fragment: true,
+            ..Default::default()
+        };
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        let mut client = WatchClient::new(self.0.clone()).max_decoding_message_size(usize::MAX);
+        let mut client = WatchClient::new(self.0.clone()).max_decoding_message_size(STEP_BYTES_MAX);
         // With an open request stream, dropping the responses would not cancel the watch.
         let call = client.watch(stream::iter([create]));
         let mut responses = within(CALL_TIMEOUT, call).await?.into_inner();
@@ -191,7 +241,7 @@ impl Source {
                 .unwrap_or(("", &created.cancel_reason));
             return Err(transient(reason)).context("etcd has refused to watch all keys");
         }
-        Ok(responses)
+        Ok(Batches { responses, events: Vec::new(), bytes: 0 })
     }
 
     /// Watches all keys from a revision, or from now if it is 0.
@@ -285,10 +335,23 @@ impl Source {
         Ok(self.call(AlarmRequest::default()).await?.alarms)
     }
 
-    /// Returns whether an alarm stops all writes. Before etcd 3.6, raising `NOSPACE` cancels that effect.
+    /// Returns whether an alarm stops all writes. The list of alarms does not show that: before etcd 3.6,
+    /// raising or clearing `NOSPACE` cancels the effect of `CORRUPT`.
     pub(super) async fn is_stopped(&self) -> Result<bool> {
-        let alarms = self.alarms().await?;
-        Ok(!alarms.is_empty() && alarms.iter().all(|alarm| alarm.alarm() == AlarmType::Corrupt))
+        // No lease has this ID.
+        let Err(error) = self.call(LeaseRevokeRequest { id: 0 }).await else { return Ok(false) };
+        let is = |it: Rejected| {
+            error.downcast_ref().is_some_and(|error: &Error| error.message == it.to_string())
+        };
+        match (is(Rejected::Corrupt), is(Rejected::LeaseNotFound)) {
+            (false, false) => Err(error),
+            (is_stopped, _) => Ok(is_stopped),
+        }
+    }
+
+    pub(super) async fn client_urls(&self) -> Result<Vec<String>> {
+        let members = self.call(MemberListRequest::default()).await?.members;
+        Ok(members.into_iter().flat_map(|member| member.client_ur_ls).collect())
     }
 
     /// Clears the alarms of the cutovers up to the fence of `state`. A later one may still open the target.

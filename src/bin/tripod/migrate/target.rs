@@ -6,8 +6,7 @@ use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use tripod::etcd::proto::{
     etcdserverpb::{
-        AlarmMember, AlarmType, HashKvRequest, HashKvResponse, MigrateRequest, MigrateResponse,
-        RangeRequest,
+        AlarmMember, AlarmType, MigrateRequest, MigrateResponse, RangeRequest, StatusRequest,
     },
     unary::{self, Unary},
 };
@@ -106,7 +105,9 @@ impl Target {
     pub(super) async fn apply(&self, step: &Step) -> Result<State> {
         let mut response = MigrateResponse::default();
         for Part { checksum, index, count, data } in step.to_parts(self.part_bytes.get()) {
-            let result = self.call(&MigrateRequest { checksum, index, count, data }).await;
+            let result = self
+                .call(&MigrateRequest { checksum, index, count, data, ..MigrateRequest::default() })
+                .await;
             let is_full =
                 result.as_ref().is_err_and(|it| it.message == Rejected::NoSpace.to_string());
             response = result.context(match is_full {
@@ -151,11 +152,19 @@ impl Target {
         }
     }
 
-    /// Hashes the history up to `revision`. It takes time for each byte, so there is no timeout.
-    pub(super) async fn hash(&self, revision: Revision) -> Result<HashKvResponse> {
-        // This also finds a member that works, and makes it catch up.
+    /// Hashes the history up to `revision` as an etcd does that was bumped to `bump_revision`. It takes
+    /// time for each byte, so there is no timeout.
+    pub(super) async fn hash(&self, revision: Revision, bump_revision: Revision) -> Result<State> {
+        // This also finds a member that works.
         self.state().await?;
-        let hash = unary::send(self.client().dial().await?, &HashKvRequest { revision }).await;
-        hash.map_err(Error::from).context("failed to hash the new cluster")
+        let request =
+            MigrateRequest { hash_revision: revision, bump_revision, ..MigrateRequest::default() };
+        let hash = unary::send(self.client().dial().await?, &request).await;
+        hash.map(State).map_err(Error::from).context("failed to hash the new cluster")
+    }
+
+    pub(super) async fn quota_bytes(&self) -> Result<u64> {
+        let bytes = self.call(&StatusRequest {}).await?.db_size_quota;
+        Ok(u64::try_from(bytes).ok().filter(|bytes| *bytes > 0).unwrap_or(u64::MAX))
     }
 }

@@ -13,7 +13,10 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 use tonic::codegen::{Service, http::Uri};
-use tripod::net::tls::{Connector, Settings, Trust};
+use tripod::{
+    centers::recovery::RecoveryClient,
+    net::tls::{Connector, Settings, Trust},
+};
 
 use super::{error::Error, flags::GlobalFlags};
 
@@ -76,15 +79,26 @@ impl Dialer {
     /// Fails if only one of the certificate and key is set, or if a file is invalid.
     pub(super) fn new(global: &GlobalFlags) -> Result<Self, Error> {
         let server_name = Some(global.discovery_srv.clone()).filter(|domain| !domain.is_empty());
-        Ok(Self { connector: Arc::new(connector(global)?), server_name })
+        Ok(Self { connector: Arc::new(connector(global, ALPN_PROTOCOLS)?), server_name })
     }
+}
+
+/// Returns an HTTP/1.1 client for `endpoint`.
+pub(crate) fn http_client(endpoint: &str, global: &GlobalFlags) -> anyhow::Result<RecoveryClient> {
+    let address = Address::parse(endpoint, global);
+    let tls =
+        address.secure.then(|| connector(global, &[b"http/1.1"]).map(Arc::new)).transpose()?;
+    Ok(RecoveryClient::new(address.uri().parse()?, tls))
 }
 
 /// Builds a connector from the TLS flags.
 ///
 /// # Errors
 /// Fails if only one of the certificate and key is set, or if a file is invalid.
-fn connector(global: &GlobalFlags) -> Result<Connector, Error> {
+fn connector(
+    global: &GlobalFlags,
+    protocols: &'static [&'static [u8]],
+) -> Result<Connector, Error> {
     if global.cert.is_empty() != global.key.is_empty() {
         return Err(Error::usage(format!(
             "KeyFile and CertFile must both be present[key: {}, cert: {}]",
@@ -101,7 +115,7 @@ fn connector(global: &GlobalFlags) -> Result<Connector, Error> {
     let settings = Settings {
         cert_file: PathBuf::from(&global.cert),
         key_file: PathBuf::from(&global.key),
-        protocols: ALPN_PROTOCOLS,
+        protocols,
         ..Settings::default()
     };
     Connector::new(settings, trust).map_err(|error| Error::usage(error.display_chain()))

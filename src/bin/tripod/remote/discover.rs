@@ -6,7 +6,7 @@ use super::{
     error::{Error, ErrorKind},
     flags::GlobalFlags,
 };
-use crate::dns;
+use crate::{dns, output::note};
 
 /// Replaces `--endpoints` with the discovered endpoints if `--discovery-srv` is set.
 ///
@@ -22,7 +22,7 @@ pub(crate) async fn endpoints(global: &mut GlobalFlags) -> Result<(), Error> {
     let discovered = discovered.map_err(|error| Error::new(ErrorKind::Other, error.to_string()))?;
     let (accepted, ignored) = filter_insecure(discovered, !global.insecure_discovery);
     for endpoint in ignored {
-        eprintln!("ignoring discovered insecure endpoint {endpoint:?}");
+        note!("ignoring discovered insecure endpoint {endpoint:?}");
     }
     // Like etcdctl, fall back to `--endpoints` if nothing was discovered.
     if !accepted.is_empty() {

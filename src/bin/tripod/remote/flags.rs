@@ -9,15 +9,12 @@ use clap::{Arg, ArgAction, Args, Command, CommandFactory as _, Parser, builder::
 use tripod::config::duration;
 
 use super::{error::Error, password};
+use crate::output::note;
 
 /// Prefix of the environment variables that set global flags.
 const ENV_PREFIX: &str = "ETCDCTL_";
 /// Default value of `--command-timeout`.
 pub(crate) const COMMAND_TIMEOUT: &str = "5s";
-
-fn parse_go_duration(text: &str) -> Result<Duration, duration::DurationError> {
-    duration::parse(text)
-}
 
 /// Global flags.
 #[derive(Clone, Debug, Args)]
@@ -33,19 +30,19 @@ pub(crate) struct GlobalFlags {
     pub(crate) hex: bool,
     /// Connection timeout
     #[arg(long, global = true, default_value = "2s",
-          value_parser = parse_go_duration, value_name = "TIME")]
+          value_parser = duration::parse, value_name = "TIME")]
     pub(crate) dial_timeout: Duration,
     /// Timeout for short-lived commands
     #[arg(long, global = true, default_value = COMMAND_TIMEOUT,
-          value_parser = parse_go_duration, value_name = "TIME")]
+          value_parser = duration::parse, value_name = "TIME")]
     pub(crate) command_timeout: Duration,
     /// Idle time before sending a keepalive ping
     #[arg(long, global = true, default_value = "2s",
-          value_parser = parse_go_duration, value_name = "TIME")]
+          value_parser = duration::parse, value_name = "TIME")]
     pub(crate) keepalive_time: Duration,
     /// Timeout for keepalive pings
     #[arg(long, global = true, default_value = "6s",
-          value_parser = parse_go_duration, value_name = "TIME")]
+          value_parser = duration::parse, value_name = "TIME")]
     pub(crate) keepalive_timeout: Duration,
     /// Credentials as NAME:PASSWORD, or NAME with --password
     #[arg(long, global = true, default_value = "")]
@@ -202,7 +199,7 @@ pub(crate) fn env_flags(env: impl IntoIterator<Item = (OsString, OsString)>) -> 
         if command.clone().try_get_matches_from(probe).is_ok() {
             flags.push(arg);
         } else {
-            eprintln!("warning: ignoring {}: invalid value for --{flag}", name.display());
+            note!("warning: ignoring {}: invalid value for --{flag}", name.display());
         }
     }
     flags

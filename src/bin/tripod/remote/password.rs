@@ -55,7 +55,7 @@ pub(super) fn prompt(text: &str) -> Result<String, Error> {
     read().map_err(|error| Error::usage(format!("failed to ask password: {error}")))
 }
 
-/// Reads a new password for `name`: with confirmation if `interactive`, otherwise as the first word
+/// Reads a new password for `name`: with confirmation if `interactive`, otherwise as the first line
 /// of stdin.
 ///
 /// # Errors
@@ -63,7 +63,7 @@ pub(super) fn prompt(text: &str) -> Result<String, Error> {
 pub(crate) fn read_new(name: &str, interactive: bool) -> Result<String, Error> {
     if !interactive {
         let line = read_line().map_err(|error| Error::new(ErrorKind::Other, error.to_string()))?;
-        return Ok(line.split_whitespace().next().unwrap_or_default().to_owned());
+        return Ok(line.trim().to_owned());
     }
     let first = prompt(&format!("Password of {name}: "))?;
     if first.is_empty() {

@@ -17,7 +17,7 @@ use super::{
     cursor::{Cursor, to_pair},
     report::Report,
 };
-use crate::remote::client::Retry;
+use crate::{output::note, remote::client::Retry};
 
 /// Keys changed since the preview, and nothing was written.
 const EXIT_CONFLICT: u8 = 3;
@@ -49,7 +49,7 @@ impl Run<'_> {
             } else {
                 ", or add --skip-conflicts to leave them as they are"
             };
-            eprintln!(
+            note!(
                 "Error: {conflicts} keys changed since the preview, so nothing was written; \
                  preview again{alternative}"
             );
@@ -57,7 +57,7 @@ impl Run<'_> {
             && let Err(error) = self.write(total, &mut written).await
         {
             code = EXIT_INCOMPLETE;
-            eprintln!(
+            note!(
                 "Error: stopped after {written} of {total} keys: {error:#}; run the same command \
                  again to continue"
             );

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    ffi::OsString,
+    ffi::{OsStr, OsString},
     io::{BufWriter, Stdout, Write as _, stdout},
     os::unix::ffi::OsStrExt as _,
 };
@@ -168,19 +168,19 @@ pub(super) fn apply_command(words: &[OsString], backup: Option<&str>, token: &st
         let mut parts = word.splitn(2, |byte| *byte == b'=');
         let (flag, attached) = (parts.next().unwrap_or_default(), parts.next());
         if !matches!(flag, b"--password" | b"--user" | b"--backup") {
-            rest.push(shell_quote(word));
+            rest.push(shell_quote(OsStr::from_bytes(word)));
             continue;
         }
         let value = attached.or_else(|| words.next()).unwrap_or_default();
         if flag == b"--user" {
             let name = value.split(|byte| *byte == b':').next().unwrap_or_default();
-            command.push(format!("--user {}", shell_quote(name)));
+            command.push(format!("--user {}", shell_quote(OsStr::from_bytes(name))));
         } else if flag == b"--backup" && value != b"latest" {
-            command.push(format!("--backup {}", shell_quote(value)));
+            command.push(format!("--backup {}", shell_quote(OsStr::from_bytes(value))));
             backup = None;
         }
     }
-    command.extend(backup.map(|name| format!("--backup {}", shell_quote(name.as_bytes()))));
+    command.extend(backup.map(|name| format!("--backup {}", shell_quote(name))));
     command.extend(rest);
     command.join(" ")
 }

@@ -76,7 +76,11 @@ impl Observed<'_> {
             return Some(reason.to_owned());
         }
         let raft = self.raft()?;
-        let quota = self.manifest.quota_backend_bytes.map_or(DEFAULT_QUOTA_BYTES, Into::into);
+        let quota = self
+            .manifest
+            .quota_backend_bytes
+            .as_ref()
+            .map_or(DEFAULT_QUOTA_BYTES, |it| it.value.get());
         if let Some(bytes) = raft.store_bytes.filter(|bytes| quota < raft.quota_bytes.min(*bytes)) {
             return Some(format!(
                 "the store holds {bytes} bytes, so a quota-backend-bytes of {quota} would stop all writes"

@@ -5,10 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Map, Value};
 
 use crate::{
-    centers::{
-        planning::deploy,
-        recovery::{MemberReport, MembershipEntry},
-    },
+    centers::recovery::{MemberReport, MembershipEntry},
     config::{CenterMember, Config, Url},
 };
 
@@ -39,7 +36,13 @@ impl Installed {
     /// Returns no settings if `text` is malformed.
     #[must_use]
     pub fn parse(text: &str) -> Self {
-        Self(deploy::parse(text).unwrap_or_default())
+        Self(
+            crate::config::input::settings(text)
+                .into_iter()
+                .flatten()
+                .map(|(_, key, value)| (key, value))
+                .collect(),
+        )
     }
 
     pub(super) fn text(&self, key: &str) -> &str {

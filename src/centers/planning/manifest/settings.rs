@@ -4,14 +4,18 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::{Manifest, ManifestError, invalid};
-use crate::{centers::planning::deploy, config::Config};
+use super::{Location, Manifest, ManifestError, invalid};
+use crate::{
+    centers::planning::deploy,
+    config::{Config, input},
+};
 
 /// Keys that follow from other parts of the manifest, even where they are not rendered.
-const DERIVED: [&str; 14] = [
+const DERIVED: [&str; 15] = [
     "audit-log",
     "auto-compaction-retention",
     "backup",
+    "client-cert-default-role",
     "client-cert-roles",
     "cluster-version-max",
     "default-durability",
@@ -29,7 +33,7 @@ impl Manifest {
     /// Adds `settings` and their defaults to a member's configuration file.
     pub(in crate::centers::planning) fn add_settings(&self, mut config: String) -> String {
         // JSON is valid YAML.
-        let mut settings = BTreeMap::from([("corrupt-check-time", Value::from("1h"))]);
+        let mut settings = BTreeMap::<_, Value>::new();
         let retention = self.auto_compaction_retention.as_ref().map(|it| it.value.as_str());
         // The Kubernetes API has its own default.
         if let Some(retention) = retention.or((!self.kubernetes).then_some("1h")) {
@@ -51,21 +55,38 @@ impl Manifest {
 
     /// Checks that a member would accept the settings.
     pub(super) fn validate_settings(&self) -> Result<(), ManifestError> {
-        let mut partial = Self { settings: BTreeMap::new(), ..self.clone() };
-        if let Some(retention) = &self.auto_compaction_retention {
-            partial.config().and_then(validate).or_else(|it| invalid(retention.referenced, it))?;
-        }
+        // Each of these is added in turn, so that an error has its line.
+        let mut partial = Self {
+            settings: BTreeMap::new(),
+            auto_compaction_retention: None,
+            quota_backend_bytes: None,
+            max_request_bytes: None,
+            ..self.clone()
+        };
+        let check = |partial: &Self, location: Option<Location>| {
+            location.map_or(Ok(()), |it| {
+                partial.config().and_then(validate).or_else(|cause| invalid(it, cause))
+            })
+        };
+        partial.auto_compaction_retention.clone_from(&self.auto_compaction_retention);
+        check(&partial, self.auto_compaction_retention.as_ref().map(|it| it.referenced))?;
+        partial.quota_backend_bytes.clone_from(&self.quota_backend_bytes);
+        check(&partial, self.quota_backend_bytes.as_ref().map(|it| it.referenced))?;
+        partial.max_request_bytes.clone_from(&self.max_request_bytes);
+        check(&partial, self.max_request_bytes.as_ref().map(|it| it.referenced))?;
         let known = serde_json::to_value(Config::default()).unwrap_or_default();
         for (key, value) in &self.settings {
             partial.settings = BTreeMap::from([(key.clone(), value.clone())]);
             let parsed = match key.as_str() {
-                key if known.get(key).is_none() => Err("it is not a key of tripod.yaml".into()),
                 key if DERIVED.contains(&key) => Err(OVERRIDDEN.into()),
+                key if known.get(key).is_none() => Err("it is not a key of tripod.yaml".into()),
                 "force-new-cluster" => Err("it would split the cluster at every start".into()),
                 "auto-compaction-mode" if self.auto_compaction_retention.is_none() => {
                     Err("it requires auto-compaction-retention".into())
                 }
-                _ => partial.config().map(drop),
+                _ => {
+                    partial.config().map(drop).map_err(|it| it.replacen(&format!("{key}: "), "", 1))
+                }
             };
             parsed.or_else(|it| invalid(value.referenced, format!("settings: {key}: {it}")))?;
         }
@@ -78,9 +99,10 @@ impl Manifest {
     /// Returns the configuration of the first member.
     fn config(&self) -> Result<Config, String> {
         let (center, member) = self.members().next().ok_or("there is no member")?;
+        let text = deploy::config(self, center, member);
         // What is rendered can only be malformed by having a key twice.
-        let keys = deploy::parse(&deploy::config(self, center, member)).map_err(|_| OVERRIDDEN)?;
-        serde_json::from_value(keys.into()).map_err(|error| error.to_string())
+        input::settings(&text).map_err(|_| OVERRIDDEN)?;
+        deploy::parse(&text).map_err(|error| error.message)
     }
 }
 
@@ -130,6 +152,9 @@ mod tests {
             ("settings: {initial-cluster-state: new}", OVERRIDDEN),
             ("settings: {peer-transport-security: {client-cert-auth: false}}", OVERRIDDEN),
             ("settings: {force-new-cluster: true}", "split"),
+            ("quota-backend-bytes: 8", "only 8 bytes"),
+            ("max-request-bytes: 4", "only 4 bytes"),
+            ("memory-limit-bytes: lots", "such as 512MiB"),
             ("settings: {max-txn-ops: 0}", "must be >0"),
         ] {
             let error = parse(extra).unwrap_err();

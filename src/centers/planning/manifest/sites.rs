@@ -40,6 +40,25 @@ impl Manifest {
         }
     }
 
+    /// Checks the sites against the roles. A mistyped site would otherwise count as another city.
+    pub(super) fn validate_sites(&self) -> Result<(), ManifestError> {
+        let primary = self.primary_site();
+        for Spanned { value: Center { name, site, role, .. }, referenced, .. } in &self.centers {
+            let reason = match role {
+                Role::LocalRecovery if site != primary => format!(
+                    "is in site {site}, but production is in {primary}: correct the site, or use the role remote-recovery"
+                ),
+                Role::RemoteRecovery if site == primary => {
+                    "is in the site of production: correct the site, or use the role local-recovery"
+                        .to_owned()
+                }
+                _ => continue,
+            };
+            return invalid(*referenced, format!("center {name} has the role {role} and {reason}"));
+        }
+        Ok(())
+    }
+
     pub(super) fn validate_round_trips(&self) -> Result<(), ManifestError> {
         let Some(Spanned { value: rtts, referenced: location, .. }) = &self.round_trip_ms else {
             let reason = "several centers need round-trip-ms: measure it with ping";
@@ -124,7 +143,7 @@ mod tests {
         assert_eq!(voters(&["name: r3"]), "p1 r1 r2");
         assert_eq!(voters(&["name: r2", "name: r3"]), "r1");
         assert_eq!(voters(&["name: p2"]), "r1 r2 r3");
-        let one_site = Manifest::parse(&EXAMPLE.replace("beijing", "shanghai")).unwrap();
+        let one_site = Manifest::parse(&super::super::tests::one_site()).unwrap();
         assert!(one_site.reversed().is_none());
     }
 }

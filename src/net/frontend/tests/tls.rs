@@ -68,7 +68,12 @@ impl TestCerts {
             ..Settings::default()
         };
         let acceptor = Arc::new(TlsAcceptor::new(settings).unwrap());
-        let tls = Some(ListenerTls { acceptor, common_name_is_user, is_optional: false });
+        let tls = Some(ListenerTls {
+            acceptor,
+            common_name_is_user,
+            default_role: None,
+            is_optional: false,
+        });
         ListenerConfig { tls, protocols, ..loopback_listen() }
     }
 

@@ -13,6 +13,8 @@ use std::{
 const ROOT: &str = "/sys/fs/cgroup";
 /// Not `kubepods`, in which a kubelet on the same machine would delete what it does not know.
 const PARENT: &str = "tripod-pods";
+/// The slices of pods are `PREFIX-UID.slice`.
+const SLICE_PREFIX: &str = "kubepods-tripod";
 
 fn is_v2() -> bool {
     Path::new(ROOT).join("cgroup.controllers").exists()
@@ -40,6 +42,20 @@ pub(crate) fn limit_pids(uid: &str, limit: NonZeroU32) -> io::Result<String> {
     }
     write(parent.join(uid).join("pids.max"), &limit.to_string())?;
     Ok(format!("/{PARENT}/{uid}"))
+}
+
+/// Returns the name of a pod's slice, for a runtime that leaves cgroups to systemd. One drop-in gives
+/// all such slices the limit, and ends each with its last container (systemd.unit(5)).
+///
+/// # Errors
+/// Fails if the drop-in cannot be written.
+pub(crate) fn limit_pids_of_slice(uid: &str, limit: NonZeroU32) -> io::Result<String> {
+    let dir = PathBuf::from(format!("/run/systemd/system/{SLICE_PREFIX}-.slice.d"));
+    fs::create_dir_all(&dir)?;
+    let settings = format!("[Unit]\nStopWhenUnneeded=yes\n[Slice]\nTasksMax={limit}\n");
+    crate::write_file(&dir.join("pids.conf"), settings.as_bytes(), 0o644)?;
+    // A dash would nest a further slice.
+    Ok(format!("{SLICE_PREFIX}-{}.slice", uid.replace('-', "_")))
 }
 
 /// Removes the cgroup of a pod that has no containers, if it has one. With cgroup v1, the runtime

@@ -32,7 +32,7 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 
 use self::transport::{Members, Transport};
-pub(crate) use self::watch::{Decoded, Object, Update, pods_of_node};
+pub(crate) use self::watch::{Decoded, Object, RULES_DROPPED, Update, pods_of_node};
 use crate::{ClientConfig, Stream, TlsProvider};
 
 /// Delay before retrying a member that is not ready, and the shortest backoff of a watch.

@@ -28,7 +28,7 @@ use proto::{
 const RPC_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for the calls that check the runtime's health, which must not hold up heartbeats.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
-/// The systemd slice of all pods, if the runtime leaves cgroups to systemd.
+/// The systemd slice of pods without a PID limit, if the runtime leaves cgroups to systemd.
 const SYSTEMD_SLICE: &str = "kubepods.slice";
 /// Maximum response size.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
@@ -124,13 +124,14 @@ impl CriClient {
         let no_limit = |reason: &dyn std::fmt::Display| CriError {
             code: tonic::Code::FailedPrecondition,
             message: format!(
-                "failed to limit the pod's processes: {reason}; start the agent without --pod-max-pids"
+                "failed to limit the pod's processes: {reason}; start the agent with --pod-max-pids 0 to run pods without a limit"
             ),
         };
         linux.cgroup_parent = match (self.pod_pids_max, is_systemd) {
             (None, false) => return Ok(()),
             (None, true) => SYSTEMD_SLICE.to_owned(),
-            (Some(_), true) => return Err(no_limit(&"containerd has SystemdCgroup = true")),
+            (Some(limit), true) => crate::cgroups::limit_pids_of_slice(&pod.uid, limit)
+                .map_err(|error| no_limit(&format_args!("the drop-in for systemd: {error}")))?,
             (Some(limit), false) => crate::cgroups::limit_pids(&pod.uid, limit)
                 .map_err(|error| no_limit(&format_args!("the pids cgroup controller: {error}")))?,
         };

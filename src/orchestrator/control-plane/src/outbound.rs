@@ -187,11 +187,14 @@ impl Destination {
         Ok(destination)
     }
 
-    /// Returns the value of the `Host` header.
+    /// Returns the value of the `Host` header. Servers derive their own URLs from it, so that of a URL
+    /// has no default port (RFC 9110, section 4.2.3). That of a Service has one, as in Kubernetes.
     fn authority(&self) -> String {
-        match &self.tls.server_name {
-            address if address.contains(':') => format!("[{address}]:{}", self.port),
-            name => format!("{name}:{}", self.port),
+        let name = &self.tls.server_name;
+        let host = if name.contains(':') { format!("[{name}]") } else { name.clone() };
+        match self.port {
+            443 if self.service.is_none() => host,
+            port => format!("{host}:{port}"),
         }
     }
 }

@@ -5,6 +5,7 @@
 
 use std::{io, path::Path, process::Stdio, time::Duration};
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     process::{Child, ChildStdin, ChildStdout, Command},
@@ -45,8 +46,7 @@ impl Connection {
             "--",
             host,
         ]);
-        let script = include_str!("connection.sh").replace('\'', r"'\''");
-        ssh.arg(format!(r#"exec $([ "$(id -u)" = 0 ] || echo sudo -n) bash -c '{script}'"#));
+        ssh.arg(remote_command(include_str!("connection.sh")));
         ssh.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         let mut ssh =
             ssh.spawn().map_err(|error| format!("cannot run ssh: {error}; install it"))?;
@@ -114,6 +114,13 @@ impl Connection {
             cause.trim_end_matches('.')
         )
     }
+}
+
+/// Returns a command that runs `script` as root. The login shell parses it, and may be fish or csh, so
+/// it is one quoted line without quotes, backslashes or `!` inside.
+fn remote_command(script: &str) -> String {
+    let script = format!("$(echo {} | base64 -d)", STANDARD.encode(script));
+    format!(r#"exec sh -c 'exec $([ "$(id -u)" = 0 ] || echo sudo -n) bash -c "{script}"'"#)
 }
 
 fn parse_header(line: &[u8]) -> Option<(u64, u64)> {

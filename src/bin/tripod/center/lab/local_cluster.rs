@@ -131,7 +131,7 @@ async fn report_startup(manifest: &Manifest, dir: &Path) -> anyhow::Result<()> {
         kubectl_hint = format!(
             "\n  export KUBECONFIG={}\n  \
              kubectl get nodes -o wide             # --context CENTER selects a center",
-            absolute(&kubernetes::kubeconfig_path(dir))?.display()
+            output::shell_quote(absolute(&kubernetes::kubeconfig_path(dir))?)
         );
     }
     let env = dir.join(CLIENT_DIR).join(render::ENV_FILE);
@@ -143,7 +143,7 @@ async fn report_startup(manifest: &Manifest, dir: &Path) -> anyhow::Result<()> {
          tripod center drill {preferred_center}        # partition that center for 30 s\n  \
          set -a; . {}; set +a   # for tripod ctl and etcdctl\n  \
          tripod ctl put hello world{kubectl_hint}\n\nPress Ctrl-C to stop. Data is kept in {}.",
-        env.display(),
+        output::shell_quote(env),
         dir.display()
     ));
     Ok(())

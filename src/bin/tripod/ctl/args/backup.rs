@@ -88,10 +88,11 @@ pub(in crate::ctl) struct RestoreArgs {
     /// Allow a file without a checksum, such as a copy of member/snap/db
     #[arg(long)]
     pub(in crate::ctl) skip_hash_check: bool,
-    /// Increase the revision by this amount, so that clients never see it go backward
-    #[arg(long, default_value_t = 0)]
-    pub(in crate::ctl) bump_revision: u64,
-    /// Mark history up to the bumped revision as compacted; requires --bump-revision
+    /// Increase the revision by this amount; 0 keeps the revisions and the history, which is safe only
+    /// if nothing was written after the snapshot [default: past any that clients have seen]
+    #[arg(long)]
+    pub(in crate::ctl) bump_revision: Option<u64>,
+    /// Mark history up to the bumped revision as compacted; required with --bump-revision
     #[arg(long)]
     pub(in crate::ctl) mark_compacted: bool,
 }

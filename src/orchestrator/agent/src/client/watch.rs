@@ -3,7 +3,7 @@
 //! Invariants:
 //! - a list is delivered whole or not at all, and only one of its pages is held undecoded;
 //! - an object that cannot be decoded, or whose typed form exceeds the budget, is reported as such
-//!   and does not affect the others;
+//!   and does not affect the others. Such a NetworkPolicy is delivered without its rules;
 //! - so is a waiting pod beyond the [`Backlog`], until a later list has room for it. Ended pods
 //!   beyond it are reported as deleted.
 
@@ -18,7 +18,7 @@ use kube::{
     runtime::watcher::{self, Config, Event},
 };
 use serde::{Deserialize, Deserializer, de::DeserializeOwned};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep, sleep_until},
@@ -43,6 +43,11 @@ const RELIST_DELAY: Duration = Duration::from_secs(3);
 const RELIST_FACTOR: u32 = 10;
 /// A list can also be slow because of an outage.
 const RELIST_DELAY_MAX: Duration = Duration::from_secs(120);
+
+/// The annotation of a NetworkPolicy that is delivered without its rules.
+pub(crate) const RULES_DROPPED: &str = "tripod.io/rules-dropped";
+/// Such a policy also loses a longer selector, in JSON, and then isolates its whole namespace.
+const SELECTOR_BYTES_MAX: usize = 4096;
 
 /// A built-in kind that can be watched.
 pub(crate) trait Object:
@@ -251,6 +256,10 @@ impl Decoder {
                 "object exceeds the memory budget for large objects; skipping it until it changes"
             );
         }
+        if kind == "NetworkPolicy" {
+            self.budget.release(&metadata);
+            return without_rules(&metadata, &json).map(Arc::new).map_err(|_| metadata);
+        }
         self.backlog.skip(&metadata);
         Err(metadata)
     }
@@ -258,6 +267,17 @@ impl Decoder {
     fn pop_excess(&mut self) -> Option<Box<ObjectMeta>> {
         self.backlog.pop_excess().inspect(|pod| self.budget.release(pod))
     }
+}
+
+/// Returns a small NetworkPolicy that isolates at least the pods that `policy` does, and allows nothing.
+fn without_rules<K: Object>(metadata: &ObjectMeta, policy: &str) -> serde_json::Result<K> {
+    let spec = serde_json::from_str::<Value>(policy)?["spec"].take();
+    let selector =
+        Some(&spec["podSelector"]).filter(|it| it.to_string().len() <= SELECTOR_BYTES_MAX);
+    let spec = json!({ "podSelector": selector, "policyTypes": spec["policyTypes"] });
+    let mut policy = json!({ "metadata": metadata, "spec": spec });
+    policy["metadata"]["annotations"] = json!({ RULES_DROPPED: "" });
+    serde_json::from_str(&policy.to_string())
 }
 
 impl<'de> Deserialize<'de> for Encoded {
@@ -310,8 +330,7 @@ impl Resource for Encoded {
 
 #[cfg(test)]
 mod tests {
-    use k8s_openapi::api::core::v1::Pod;
-    use serde_json::json;
+    use k8s_openapi::api::{core::v1::Pod, networking::v1::NetworkPolicy};
 
     use super::*;
 
@@ -339,5 +358,28 @@ mod tests {
         assert!(growth < 150 << 20, "grew by {} MiB", growth >> 20);
         assert!(pods[0].is_ok() && pods[39].is_err());
         assert!(decoder.decode::<Pod>(pod(40, 3)).is_ok());
+    }
+
+    #[test]
+    fn network_policy_over_the_budget_still_isolates() {
+        let decode = |label: String| {
+            let spec = json!({
+                "podSelector": { "matchLabels": { "app": label } },
+                "policyTypes": ["Ingress"],
+                "ingress": [{ "from": vec![json!({}); 200_000] }],
+            });
+            let policy = json!({ "metadata": { "namespace": "n", "name": "p" }, "spec": spec });
+            let policy =
+                Decoder::default().decode::<NetworkPolicy>(serde_json::from_value(policy).unwrap());
+            serde_json::to_value(&*policy.unwrap()).unwrap()
+        };
+        let policy = decode("db".into());
+        let selector = json!({ "matchLabels": { "app": "db" } });
+        assert_eq!(policy["spec"], json!({ "podSelector": selector, "policyTypes": ["Ingress"] }));
+        assert_eq!(policy["metadata"]["annotations"][RULES_DROPPED], "");
+        assert_eq!(
+            decode("a".repeat(SELECTOR_BYTES_MAX))["spec"],
+            json!({ "policyTypes": ["Ingress"] })
+        );
     }
 }

@@ -5,7 +5,7 @@ mod zone;
 use std::{
     collections::BTreeMap,
     io,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
@@ -14,7 +14,7 @@ use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
 use nftables::types::NfHook;
 use parking_lot::Mutex;
 use simple_dns::{
-    CLASS, Name, Packet, PacketFlag, QTYPE, Question, RCODE, ResourceRecord, TYPE,
+    CLASS, Name, Packet, PacketFlag, QTYPE, Question, RCODE, ResourceRecord, TYPE, header_buffer,
     rdata::{OPT, RData},
 };
 use socket2::{Domain, Socket, Type};
@@ -67,16 +67,16 @@ static CONNECTIONS: Slots = Slots::new(256);
 static UPSTREAMS: Mutex<Upstreams> = Mutex::new(Upstreams(BTreeMap::new()));
 
 /// When each upstream server has last failed. One that is down must not delay every query.
-struct Upstreams(BTreeMap<Ipv4Addr, Instant>);
+struct Upstreams(BTreeMap<IpAddr, Instant>);
 
 impl Upstreams {
     /// Returns the name servers of a `resolv.conf` in the order in which to ask them.
-    fn order(&mut self, config: &str, now: Instant) -> Vec<Ipv4Addr> {
+    fn order(&mut self, config: &str, now: Instant) -> Vec<IpAddr> {
         self.0.retain(|_, failed_at| now - *failed_at < UPSTREAM_PENALTY);
         let parse = |line: &str| {
             line.trim().strip_prefix("nameserver")?.split_whitespace().next()?.parse().ok()
         };
-        let mut servers: Vec<Ipv4Addr> = config.lines().filter_map(parse).collect();
+        let mut servers: Vec<IpAddr> = config.lines().filter_map(parse).collect();
         servers.sort_by_key(|server| self.0.contains_key(server));
         servers
     }
@@ -222,16 +222,19 @@ async fn answer(
     };
     let (mut name, qtype) = (query.qname.clone().into_owned(), query.qtype);
     response.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
-    if lookup == Lookup::NxDomain {
-        *response.rcode_mut() = RCODE::NameError;
-    }
     // Stub resolvers do not follow CNAMEs, so include the target's records.
     for _ in 0..ALIASES_MAX {
         let mut records = match lookup {
             Lookup::Records(records) => records,
-            Lookup::NxDomain => break,
+            Lookup::NxDomain => {
+                *response.rcode_mut() = RCODE::NameError;
+                break;
+            }
             Lookup::Forward => {
-                let records = resolve_upstream(resolver, client, name, qtype, response.id()).await;
+                let found = resolve_upstream(resolver, client, name, qtype, response.id()).await;
+                let (code, records) = found.unwrap_or((RCODE::ServerFailure, Vec::new()));
+                // The code describes the last name of a chain (RFC 6604, section 3).
+                *response.rcode_mut() = code;
                 response.answers.extend(records);
                 break;
             }
@@ -282,21 +285,27 @@ fn look_up(resolver: &Resolver, name: &Name<'_>, qtype: QTYPE) -> Lookup {
     lookup
 }
 
-/// Returns the records of a CNAME target outside the cluster.
+/// Returns the response code and the records for a CNAME target outside the cluster.
 async fn resolve_upstream(
     resolver: &Resolver,
     client: IpAddr,
     name: Name<'static>,
     qtype: QTYPE,
     id: u16,
-) -> Vec<ResourceRecord<'static>> {
+) -> Option<(RCODE, Vec<ResourceRecord<'static>>)> {
     let mut question = Packet::new_query(id);
     question.set_flags(PacketFlag::RECURSION_DESIRED);
     question.questions.push(Question::new(name, qtype, CLASS::IN.into(), false));
-    let Ok(bytes) = question.build_bytes_vec() else { return Vec::new() };
-    let response = forward(resolver, client, &bytes, true).await.unwrap_or_default();
-    let records = Packet::parse(&response).map(|response| response.answers).unwrap_or_default();
-    records.into_iter().map(ResourceRecord::into_owned).collect()
+    let bytes = question.build_bytes_vec().ok()?;
+    let mut response = forward(resolver, client, &bytes, true).await?;
+    // A truncated response must not be used (RFC 2181, section 9).
+    if header_buffer::has_flags(&response, PacketFlag::TRUNCATION).ok()? {
+        response = forward(resolver, client, &bytes, false).await?;
+    }
+    let response = Packet::parse(&response).ok()?;
+    let code = response.rcode();
+    let records = response.answers.into_iter().map(ResourceRecord::into_owned);
+    matches!(code, RCODE::NoError | RCODE::NameError).then(|| (code, records.collect()))
 }
 
 /// Forwards a query to the host's name servers.
@@ -317,7 +326,12 @@ async fn forward(
                 let mut socket = TcpStream::connect(address).await.ok()?;
                 return exchange(&mut socket, bytes).await;
             }
-            let socket = UdpSocket::bind(("0.0.0.0", 0)).await.ok()?;
+            let any: IpAddr = if server.is_ipv4() {
+                Ipv4Addr::UNSPECIFIED.into()
+            } else {
+                Ipv6Addr::UNSPECIFIED.into()
+            };
+            let socket = UdpSocket::bind((any, 0)).await.ok()?;
             socket.connect(address).await.ok()?;
             socket.send(bytes).await.ok()?;
             let mut response = vec![0; MESSAGE_BYTES_MAX.into()];
@@ -411,8 +425,9 @@ mod tests {
 
     #[test]
     fn failed_upstream_is_asked_last_for_a_while() {
-        let config = "# nameserver 10.0.0.9\nnameserver 10.0.0.1 # first\nnameserver\t10.0.0.2\n";
-        let ([first, second], now) = ([1, 2].map(|it| Ipv4Addr::new(10, 0, 0, it)), Instant::now());
+        let config = "# nameserver 10.0.0.9\nnameserver 10.0.0.1 # first\nnameserver\t::2\n";
+        let ([first, second], now) =
+            (["10.0.0.1", "::2"].map(|it| it.parse::<IpAddr>().unwrap()), Instant::now());
         let mut upstreams = Upstreams([(first, now)].into());
         assert_eq!(upstreams.order(config, now), [second, first]);
         assert_eq!(upstreams.order(config, now + UPSTREAM_PENALTY), [first, second]);

@@ -1,9 +1,8 @@
-//! Keeps a Service's `externalIPs` from capturing the cluster's own traffic (CVE-2020-8554).
+//! Keeps a Service's `externalIPs` from capturing others' traffic (CVE-2020-8554).
 //!
-//! Every node redirects traffic for an external IP to the Service's pods. No Service may claim an
-//! address in the Service or pod CIDR or a load balancer pool, or a member's own ports. Only
-//! `system:masters` may claim other ports of members and nodes, or an address that another
-//! namespace uses.
+//! Every node redirects traffic for an external IP to the Service's pods, so only `system:masters` may
+//! claim one. No Service may claim an address in the Service or pod CIDR or a load balancer pool, or a
+//! member's own ports.
 
 use std::{
     collections::BTreeSet,
@@ -11,15 +10,12 @@ use std::{
 };
 
 use serde_json::Value;
-use tripod_kube_api::{
-    meta::{items, text},
-    status::Status,
-};
+use tripod_kube_api::{meta::items, status::Status};
 
 use super::Attributes;
 use crate::{
     ca::MASTERS_GROUP,
-    resources::{leases, nodes, services},
+    resources::{leases, services},
 };
 
 /// Annotation in which a member's Lease advertises its API address.
@@ -50,6 +46,12 @@ pub(super) fn validate(attrs: &Attributes<'_>, service: &Value) -> Result<(), St
     }
     let reject =
         |reason: String| Err(attrs.forbidden(service, &format!("spec.externalIPs: {reason}")));
+    if !attrs.user.is_in_group(MASTERS_GROUP) {
+        return reject(format!(
+            "only {MASTERS_GROUP} may set them or add ports to them, because every node redirects \
+             their traffic; use a Service of type LoadBalancer or NodePort"
+        ));
+    }
     if ips.len().saturating_mul(claimed_ports.len()) > PAIRS_MAX {
         return reject(format!("at most {PAIRS_MAX} combinations of address and port are allowed"));
     }
@@ -64,7 +66,6 @@ pub(super) fn validate(attrs: &Attributes<'_>, service: &Value) -> Result<(), St
     if let Some(ip) = ips.iter().find(is_pooled) {
         return reject(format!("{ip} is in a load balancer pool; use spec.loadBalancerIP"));
     }
-    let is_admin = attrs.user.is_in_group(MASTERS_GROUP);
     for lease in attrs.cache.objects(leases(), "kube-system") {
         let lease = lease.value();
         let address = lease["metadata"]["annotations"][ADDRESS_ANNOTATION].as_str();
@@ -72,37 +73,10 @@ pub(super) fn validate(attrs: &Attributes<'_>, service: &Value) -> Result<(), St
             continue;
         };
         let mut own_ports = STORE_PORTS.into_iter().chain([member.port()]);
-        if ips.contains(&member.ip())
-            && (!is_admin || own_ports.any(|port| claimed_ports.contains(&port.into())))
+        if ips.contains(&member.ip()) && own_ports.any(|port| claimed_ports.contains(&port.into()))
         {
             return reject(format!("{} is the address of a control plane member", member.ip()));
         }
     }
-    if is_admin { Ok(()) } else { conflict(attrs, &ips).map_or(Ok(()), reject) }
-}
-
-/// Describes an address that belongs to a node or another namespace.
-fn conflict(attrs: &Attributes<'_>, ips: &BTreeSet<IpAddr>) -> Option<String> {
-    let claimed = |text: &str| text.parse().ok().filter(|ip: &IpAddr| ips.contains(ip));
-    for node in attrs.cache.objects(nodes(), "") {
-        let node = node.value();
-        let mut addresses = items(&node, "status.addresses").map(|entry| text(entry, "address"));
-        if let Some(ip) = addresses.find_map(claimed) {
-            return Some(format!("{ip} is the address of a node; use a NodePort Service"));
-        }
-    }
-    let mut others = attrs.cache.objects(services(), "");
-    others.retain(|other| *other.key.namespace != *attrs.namespace);
-    let taken = others.iter().find_map(|other| {
-        // Parsing is the expensive part, and few Services have these fields.
-        let raw = std::str::from_utf8(&other.raw).ok()?;
-        if !raw.contains("\"externalIPs\"") && !raw.contains("\"ingress\"") {
-            return None;
-        }
-        let other = other.value();
-        let mut balanced = items(&other, "status.loadBalancer.ingress");
-        let shared = external_ips(&other).intersection(ips).next().copied();
-        shared.or_else(|| balanced.find_map(|entry| claimed(text(entry, "ip"))))
-    });
-    taken.map(|ip| format!("{ip} is used by a Service in another namespace"))
+    Ok(())
 }

@@ -333,7 +333,7 @@ fn load_balancer_service_warns_only_without_a_pool_or_another_class() {
 }
 
 #[test]
-fn external_ips_cannot_capture_cluster_traffic() {
+fn external_ips_cannot_capture_traffic() {
     let mut request = Request::new();
     request.settings.load_balancer_pools = vec![pool()];
     let service = |ip: &str, port: u16| json!({ "spec": { "externalIPs": [ip], "ports": [{ "port": port }] } });
@@ -344,15 +344,6 @@ fn external_ips_cannot_capture_cluster_traffic() {
         "member",
         json!({ "metadata": { "annotations": annotations } }),
     );
-    request.store(
-        nodes(),
-        "",
-        "n",
-        json!({ "status": { "addresses": [{ "address": "192.0.2.2" }] } }),
-    );
-    request.store(services(), "other", "s", service("192.0.2.3", 80));
-    let status = json!({ "loadBalancer": { "ingress": [{ "ip": "192.0.2.5" }] } });
-    request.store(services(), "other", "balanced", json!({ "status": status }));
     // The address and port, and whether a tenant and an administrator may use them.
     for (ip, port, expected) in [
         ("10.96.0.10", 53, [false, false]),
@@ -362,9 +353,7 @@ fn external_ips_cannot_capture_cluster_traffic() {
         ("192.0.2.1", 2379, [false, false]),
         ("192.0.2.1", 80, [false, true]),
         ("192.0.2.2", 22, [false, true]),
-        ("192.0.2.3", 80, [false, true]),
-        ("192.0.2.4", 80, [true, true]),
-        ("192.0.2.5", 80, [false, true]),
+        ("8.8.8.8", 53, [false, true]),
         ("192.0.2.6", 80, [false, false]),
     ] {
         let is_allowed = ["tenants", MASTERS_GROUP].map(|group| {

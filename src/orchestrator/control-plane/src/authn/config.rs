@@ -16,6 +16,8 @@ use crate::ca::ISSUER;
 const PROVIDERS_MAX: usize = 64;
 /// How far a provider's clock may be ahead, in seconds.
 const CLOCK_SKEW_S: f64 = 300.0;
+/// Starts the names of Kubernetes' own users and groups, which no provider may give out.
+const RESERVED_PREFIX: &str = "system:";
 const API_VERSIONS: [&str; 3] = ["v1", "v1beta1", "v1alpha1"];
 
 /// A valid `AuthenticationConfiguration`. By default, it has no provider.
@@ -300,6 +302,8 @@ impl Provider {
             let holds = program.matches(&[("user", &info)]) == Ok(true);
             require(holds, &format!("its user fails the rule {source:?}: {message}"))?;
         }
+        require(!name.starts_with(RESERVED_PREFIX), "its user name starts with system:")?;
+        user.groups.retain(|group| !group.starts_with(RESERVED_PREFIX));
         Ok(user)
     }
 }
@@ -331,5 +335,18 @@ mod tests {
             let error = Configuration::parse(&valid.replace(old, new)).unwrap_err();
             assert!(error.contains(field), "{new}: {error}");
         }
+    }
+
+    #[test]
+    fn provider_cannot_give_out_system_identities() {
+        let config = "apiVersion: apiserver.config.k8s.io/v1\nkind: AuthenticationConfiguration\njwt:\n\
+            - issuer: {url: 'https://a', audiences: [c]}\n  \
+              claimMappings: {username: {claim: sub, prefix: ''}, groups: {expression: claims.g}}";
+        let provider = &Configuration::parse(config).unwrap().jwt[0];
+        let groups = ["system:masters", "staff", "system:nodes"];
+        let user =
+            |name| provider.user(&json!({ "aud": "c", "exp": 9, "sub": name, "g": groups }), 1.0);
+        assert_eq!(user("bob").unwrap().groups, ["staff"]);
+        assert!(user("system:kube-controller-manager").unwrap_err().contains("system:"));
     }
 }

@@ -53,27 +53,15 @@ impl Methods {
     }
 
     /// Adds the tokens of a CSV file, whose columns are the token, the user name, the UID, and
-    /// optionally groups between commas.
+    /// optionally groups between commas. Lines that start with `#` are comments.
     ///
     /// # Errors
     /// Returns a message that names the first invalid line, and quotes no token.
-    pub fn add_static_tokens(&mut self, file: &[u8]) -> Result<(), String> {
-        let reader = csv::ReaderBuilder::new().has_headers(false).flexible(true).from_reader(file);
-        for record in reader.into_records() {
-            let record = record.map_err(|error| error.to_string())?;
-            let line = record.position().map_or(0, csv::Position::line);
-            let (token, name, uid, groups) = match Vec::from_iter(&record)[..] {
-                [token, name, uid] => (token, name, uid, ""),
-                [token, name, uid, groups] => (token, name, uid, groups),
-                _ => ("", "", "", ""),
-            };
-            let groups = groups.split(',').filter(|it| !it.is_empty()).map(str::to_owned).collect();
-            let user =
-                User { name: name.to_owned(), groups, uid: uid.to_owned(), ..User::default() };
-            if token.is_empty() || name.is_empty() {
-                return Err(format!("line {line}: expected TOKEN,USER,UID[,\"GROUP,GROUP\"]"));
-            }
-            if self.static_tokens.insert(token_digest(token), user).is_some() {
+    pub fn add_static_tokens(&mut self, file: &str) -> Result<(), String> {
+        for (line, text) in (1..).zip(file.lines()) {
+            let entry = parse_token(text).map_err(|cause| format!("line {line}: {cause}"))?;
+            let Some((token, user)) = entry else { continue };
+            if self.static_tokens.insert(token_digest(&token), user).is_some() {
                 return Err(format!("line {line}: an earlier line has the same token"));
             }
         }
@@ -100,6 +88,44 @@ impl Methods {
         futures::future::join_all(self.providers.iter().map(|it| it.run(client))).await;
         std::future::pending().await
     }
+}
+
+/// Parses a line of a token file, unless it is blank or a comment.
+fn parse_token(line: &str) -> Result<Option<(String, User)>, &'static str> {
+    const SYNTAX: &str = "expected TOKEN,USER,UID[,\"GROUP,GROUP\"]";
+    // CSV recognizes a quote only directly after a comma.
+    let parts = line.split('"').enumerate().map(|(n, it)| if n % 2 == 0 { it.trim() } else { it });
+    let parts = Vec::from_iter(parts);
+    if parts[0].starts_with('#') {
+        return Ok(None);
+    }
+    if parts.len() % 2 == 0 {
+        return Err("a quote is not closed");
+    }
+    let line = parts.join("\"");
+    let reader = csv::ReaderBuilder::new().has_headers(false).from_reader(line.as_bytes());
+    let record = reader.into_records().next().and_then(Result::ok).unwrap_or_default();
+    let mut fields = Vec::from_iter(record.iter().map(str::trim));
+    while fields.len() > 3 && fields.last() == Some(&"") {
+        fields.pop();
+    }
+    let (token, name, uid, groups) = match fields[..] {
+        // A spreadsheet quotes a comment, and fills an empty row with commas.
+        [first, ..] if first.starts_with('#') => return Ok(None),
+        _ if fields.concat().is_empty() => return Ok(None),
+        [token, name, uid] => (token, name, uid, ""),
+        [token, name, uid, groups] => (token, name, uid, groups),
+        _ => return Err(SYNTAX),
+    };
+    if token.is_empty() || name.is_empty() {
+        return Err(SYNTAX);
+    }
+    if token.eq_ignore_ascii_case("token") || groups.eq_ignore_ascii_case("groups") {
+        return Err("it names the columns; delete it, or start it with #");
+    }
+    let groups = groups.split(',').map(str::trim).filter(|it| !it.is_empty()).map(str::to_owned);
+    let (name, uid) = (name.to_owned(), uid.to_owned());
+    Ok(Some((token.to_owned(), User { name, groups: groups.collect(), uid, ..User::default() })))
 }
 
 impl ProxyHeaders {
@@ -137,10 +163,34 @@ mod tests {
 
     #[test]
     fn token_file_errors_name_the_line_but_not_the_token() {
-        for second in ["secret,b", ",b,2", "secret,,2", "first,b,2", "secret,b,2,one,two"] {
+        for second in [
+            "secret,b",
+            ",b,2",
+            "secret,,2",
+            "first,b,2",
+            "secret,b,2,one,two",
+            "secret;b;2",
+            "secret,b,2,\"one\nthird,c,3,two",
+            "Token,user,uid",
+        ] {
             let file = format!("first,a,1,\"one,two\"\n{second}\n");
-            let error = Methods::default().add_static_tokens(file.as_bytes()).unwrap_err();
+            let error = Methods::default().add_static_tokens(&file).unwrap_err();
             assert!(error.starts_with("line 2: ") && !error.contains("secret"), "{error}");
+        }
+    }
+
+    #[test]
+    fn token_file_is_read_as_its_author_meant_it() {
+        for file in [
+            "s3,alice,1,\"dev,ops\"",
+            " s3, alice, 1, \"dev, ops\" ,\r\n  \n,,,\n",
+            "#old,bob,2,system:masters\n # a \"note\n\"#a,b\",c,d\n\"s3\",alice,1,\"dev,ops,\"",
+        ] {
+            let mut methods = Methods::default();
+            methods.add_static_tokens(file).unwrap();
+            assert_eq!(methods.static_tokens.len(), 1, "{file}");
+            let User { name, uid, groups, .. } = &methods.static_tokens[&token_digest("s3")];
+            assert_eq!([name, uid, &groups.join("|")], ["alice", "1", "dev|ops"], "{file}");
         }
     }
 }

@@ -27,6 +27,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::chains::{Chain, Condition, Ranges};
 use crate::{
+    client::RULES_DROPPED,
     informer::key_of,
     network::{
         NetworkConfig,
@@ -480,8 +481,13 @@ impl Plan {
         for &policy in policies {
             let selected = subjects(policy, local, &mut selection_budget);
             let subjects = selected.as_deref().unwrap_or(local);
+            let is_whole = policy
+                .metadata
+                .annotations
+                .as_ref()
+                .is_none_or(|it| !it.contains_key(RULES_DROPPED));
             for direction in directions(policy).filter(|_| !subjects.is_empty()) {
-                let rules = selected.as_ref().and_then(|selected| {
+                let rules = selected.as_ref().filter(|_| is_whole).and_then(|selected| {
                     cluster.policy_rules(policy, direction, selected, rule_budget)
                 });
                 if rules.is_none() {

@@ -1,0 +1,106 @@
+//! Compacts ahead of the retention when history, not live data, is about to fill the quota.
+//!
+//! Only a member with automatic compaction does so. Writes wait for it rather than raise NOSPACE.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::Duration,
+};
+
+use tokio::{
+    sync::Notify,
+    time::{sleep, timeout},
+};
+use tripod_storage::command::{Command, Compact};
+
+use super::{Client, Error};
+
+/// Compaction starts when less than this part of the quota is free, and writes wait below the second.
+const START_DIVISOR: u64 = 4;
+const WAIT_DIVISOR: u64 = 8;
+/// What a live key takes in addition to its name and value, generously.
+const KEY_OVERHEAD_BYTES: u64 = 48;
+/// How long a write waits.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Delay after finding that compaction would not help. Measuring the live data visits every key.
+const RETRY_BACKOFF: Duration = Duration::from_secs(10);
+
+/// Connects a member's writers to its [`Client::compact_early`].
+#[derive(Debug, Default)]
+pub(super) struct Room {
+    is_short: Notify,
+    /// False without automatic compaction, and while it would not help.
+    can_grow: AtomicBool,
+}
+
+impl Client {
+    /// Returns whether less than `1 / divisor` of the quota would be free after `cost_bytes` more.
+    fn is_short(&self, cost_bytes: u64, divisor: u64) -> bool {
+        let quota = self.limits.quota_bytes.unsigned_abs();
+        self.node.state().read().is_over_quota(cost_bytes + quota / divisor)
+    }
+
+    /// Returns whether a write must call [`Client::wait_for_room`].
+    pub(super) fn needs_room(&self, cost_bytes: u64) -> bool {
+        cost_bytes > 0
+            && self.room.can_grow.load(Relaxed)
+            && self.is_short(cost_bytes, START_DIVISOR)
+    }
+
+    pub(super) async fn wait_for_room(&self) -> Result<(), Error> {
+        let wait = async {
+            self.room.is_short.notify_one();
+            while self.room.can_grow.load(Relaxed) && self.is_short(0, WAIT_DIVISOR) {
+                self.room.is_short.notify_one();
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        timeout(WAIT_MAX, wait).await.map_err(|_| Error::TooManyRequests)
+    }
+
+    /// Compacts whenever a write finds the store nearly full. Runs until it is dropped.
+    pub(crate) async fn compact_early(self) {
+        loop {
+            self.room.can_grow.store(true, Relaxed);
+            self.room.is_short.notified().await;
+            if self.is_short(0, START_DIVISOR) && !self.drop_oldest_history().await {
+                self.room.can_grow.store(false, Relaxed);
+                sleep(RETRY_BACKOFF).await;
+            }
+        }
+    }
+
+    /// Compacts half of the retained revisions. Returns false if live data fills the store instead.
+    async fn drop_oldest_history(&self) -> bool {
+        // An earlier compaction may be enough, once it is pruned.
+        self.wait_pruned().await;
+        if !self.is_short(0, START_DIVISOR) {
+            return true;
+        }
+        let revision = {
+            let state = self.node.state().read();
+            let live = state.prefix_bytes(b"")
+                + state.v2().bytes()
+                + state.live_keys_count() as u64 * KEY_OVERHEAD_BYTES;
+            let (oldest, newest) = (state.compact_revision(), state.revision());
+            if oldest >= newest
+                || live > self.limits.quota_bytes.unsigned_abs() / 2
+                || state.is_migrating()
+            {
+                return false;
+            }
+            oldest.midpoint(newest + 1)
+        };
+        match self.propose_as_system(Command::Compact(Compact { revision })).await {
+            Ok(response) if response.applied.outcome.is_ok() => tracing::warn!(
+                revision,
+                "compacted earlier than --auto-compaction-retention says, because history has nearly \
+                 filled the store; raise --quota-backend-bytes to keep more"
+            ),
+            // Another member was quicker, or the cluster is unavailable.
+            _ => sleep(50 * POLL_INTERVAL).await,
+        }
+        true
+    }
+}
