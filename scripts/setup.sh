@@ -103,6 +103,10 @@ if section "etcd 3.5.1, the reference" compat system; then
   retry scripts/install-etcd.sh
 fi
 
+if section "etcd of Debian 13, whose restore can bump the revision" compat; then
+  retry scripts/install-debian-etcd.sh trixie >/dev/null
+fi
+
 if section "Python clients" compat system; then
   if ! $tools/python/bin/python -c 'import etcd3, etcd3gw' 2>/dev/null; then
     rm -rf $tools/python

@@ -131,8 +131,13 @@ pub fn run(plan: &Plan, binary: &Path, progress: &mut Progress) -> Result<Report
     let addresses = free_ports(2).map_err(io)?.into_iter().map(|port| format!("127.0.0.1:{port}"));
     let addresses: Vec<String> = addresses.collect();
     let side = Side::candidate(&[binary.display().to_string(), "serve".to_owned()])?;
+    let mut cluster = Cluster::create(&Supervisor::new()?, &side, 2, None, &plan.dir)?;
+    let keys = cluster.data_dir(0).with_file_name("encryption.keys");
+    crate::encryption::KeyFile::generate(&keys)
+        .map_err(|error| io(std::io::Error::other(error)))?;
     let launch = |cluster: &mut Cluster, member: usize, timeout| {
         let flags = [
+            format!("--encryption-key-file={}", keys.display()),
             format!("--orchestrator-listen={}", addresses[member]),
             format!("--sim-nodes={}", plan.nodes),
             format!("--quota-backend-bytes={QUOTA_BYTES}"),
@@ -142,7 +147,6 @@ pub fn run(plan: &Plan, binary: &Path, progress: &mut Progress) -> Result<Report
             .launch(&side, member, member + 1, &flags)
             .and_then(|()| cluster.wait_healthy(&side, timeout))
     };
-    let mut cluster = Cluster::create(&Supervisor::new()?, &side, 2, None, &plan.dir)?;
     launch(&mut cluster, 0, START_TIMEOUT)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(io)?;
     let (pid, store) = (cluster.pids()[0], &cluster.endpoints()[0].clone());

@@ -360,6 +360,10 @@ impl Builder {
         {
             self = self.auto_compaction(Some(AutoCompaction::Periodic(DEFAULT_RETENTION)));
         }
+        if self.in_memory && self.config.orchestrator.encryption_key_file.as_os_str().is_empty() {
+            // Nothing is at rest.
+            self.config.orchestrator.encryption = false;
+        }
         let dependencies = Dependencies {
             engine: if self.in_memory { EngineKind::Memory } else { EngineKind::Disk },
             join: self.join,

@@ -19,7 +19,7 @@ async fn every_member_serves_cluster_overview() -> Result<()> {
     let mut cluster = Cluster::prepare(Options::candidate(3)?)?;
     for (member, site) in cluster.members.iter_mut().zip(["oslo", "oslo", "bergen"]) {
         member.add_flag(format!("--site={site}"));
-        member.add_flag("--orchestrator-listen=127.0.0.1:0");
+        member.serve_kubernetes("127.0.0.1:0")?;
         member.add_flag("--sim-nodes=2");
     }
     cluster.members[2].add_flag("--enable-ui=false");

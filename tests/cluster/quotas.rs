@@ -62,7 +62,7 @@ async fn tenant_is_limited_and_others_are_not() -> Result<()> {
     ensure!(metrics.contains(r#"tripod_quota_used{prefix="/team-a/",resource="bytes"} 800540"#));
     let first = format!("ETCDCTL_ENDPOINTS={}", cluster.members[0].client_url());
     book.sh(&format!("{first} tripod ctl snapshot save backup.db"))?;
-    book.sh("tripod snapshot restore backup.db --data-dir restored")?;
+    book.sh("tripod snapshot restore backup.db --data-dir restored --bump-revision 0")?;
     let restored = tripod::Tripod::builder().data_dir(dir.path().join("restored")).start().await?;
     ensure!(restored.client().quotas().await?[0].used_bytes == 800_540);
     restored.shutdown().await?;

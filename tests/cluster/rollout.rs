@@ -49,7 +49,7 @@ impl Fixture {
         let mut ports = Vec::new();
         for member in &mut cluster.members {
             let port = Port::claim()?;
-            member.add_flag(format!("--orchestrator-listen=127.0.0.1:{}", port.number));
+            member.serve_kubernetes(format!("127.0.0.1:{}", port.number))?;
             ports.push(port);
             member.start()?;
         }

@@ -9,7 +9,8 @@ use tripod_test_support::{
     binary::tripod,
     cluster::{Cluster, Options, START_TIMEOUT},
     snapshot::{
-        check_equal, member_flags, path_str, restore, run, run_err, save_snapshot, start, try_run,
+        KEEP_REVISIONS, check_equal, member_flags, path_str, restore, run, run_err, save_snapshot,
+        start, try_run,
     },
     wait,
 };
@@ -20,7 +21,7 @@ async fn new_member_receives_restored_data() -> Result<()> {
     let (file, want, events) =
         save_snapshot(Options::candidate(1)?, &tripod(), dir.path(), 100).await?;
     let cluster = Cluster::prepare(Options::candidate(1)?)?;
-    restore(&tripod(), &file, &cluster, &[])?;
+    restore(&tripod(), &file, &cluster, KEEP_REVISIONS)?;
     let mut cluster = start(cluster).await?;
     let new_member = cluster.prepare_member()?;
     let request = pb::MemberAddRequest {
@@ -43,6 +44,7 @@ async fn restored_cluster_rejects_unrestored_member() -> Result<()> {
         let flags = member_flags(&cluster, &cluster.members[index]);
         let mut args = vec!["snapshot", "restore", path_str(&file)];
         args.extend(flags.iter().map(String::as_str));
+        args.extend(KEEP_REVISIONS);
         run(&tripod(), &args)?;
     }
     for member in &mut cluster.members {

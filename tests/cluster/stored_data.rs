@@ -272,7 +272,7 @@ async fn member(format: u8, is_restored: bool) -> Result<()> {
         let peer = format!("http://{}", address(format, 10, 2380));
         fixture.run(&format!(
             "snapshot restore snapshot.db --name m --data-dir data --initial-cluster m={peer} \
-             --initial-advertise-peer-urls {peer}"
+             --initial-advertise-peer-urls {peer} --bump-revision 0"
         ))?;
         fixture.events.push(Event::Restored);
     }

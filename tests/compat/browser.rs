@@ -75,8 +75,8 @@ async fn console_shows_plain_cluster_with_and_without_leader() -> Result<()> {
 /// Starts one member per center, with the recovery API.
 async fn start_centers() -> Result<Cluster> {
     let options = Options::candidate(3)?.flag("--leader-preference=production,recovery,remote");
-    let options = options.flag("--orchestrator-listen=127.0.0.1:0").flag("--sim-nodes=1");
-    let mut cluster = Cluster::prepare(options)?;
+    let mut cluster = Cluster::prepare(options.flag("--sim-nodes=1"))?;
+    cluster.members.iter_mut().try_for_each(|member| member.serve_kubernetes("127.0.0.1:0"))?;
     let locations = [("east", "production"), ("east", "recovery"), ("west", "remote")];
     let entries = cluster.members.iter().zip(locations).map(|(member, (site, center))| {
         format!("{}={site}/{center}@{}", member.name, member.client_url())

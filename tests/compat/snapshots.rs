@@ -15,7 +15,9 @@ use tripod_test_support::{
     binary::{tool, tripod},
     cluster::{Cluster, Options, START_TIMEOUT},
     random::{Random, seed},
-    snapshot::{check_equal, fill, path_str, restore, run, run_err, save_snapshot, start},
+    snapshot::{
+        KEEP_REVISIONS, check_equal, fill, path_str, restore, run, run_err, save_snapshot, start,
+    },
     wait,
 };
 
@@ -61,7 +63,7 @@ async fn check_restore_from(etcd: Options) -> Result<()> {
     let ctl = tripod();
     let (file, want, events) = save_snapshot(etcd, &ctl, dir.path(), 400).await?;
     let cluster = Cluster::prepare(Options::candidate(3)?)?;
-    restore(&ctl, &file, &cluster, &[])?;
+    restore(&ctl, &file, &cluster, KEEP_REVISIONS)?;
     let mut cluster = start(cluster).await?;
     for member in &cluster.members {
         check_equal(&member.client(), &want, events).await?;
@@ -120,7 +122,7 @@ async fn snapshot_under_load_is_consistent() -> Result<()> {
         let status: serde_json::Value = serde_json::from_str(&status)?;
         let revision = status["revision"].as_i64().context("missing revision")?;
         let restored = Cluster::prepare(Options::candidate(1)?)?;
-        restore(&tripod(), &file, &restored, &[])?;
+        restore(&tripod(), &file, &restored, KEEP_REVISIONS)?;
         let restored = start(restored).await?;
         let restored_client = restored.members[0].client();
         ensure!(restored_client.revision().await? == revision);

@@ -8,7 +8,7 @@ use tripod::etcd::proto::etcdserverpb as pb;
 use tripod_test_support::{
     binary::{tool, tripod},
     cluster::{Cluster, Options},
-    snapshot::{path_str, restore, run, start},
+    snapshot::{KEEP_REVISIONS, path_str, restore, run, start},
 };
 
 /// Returns the peak resident memory of a process in bytes.
@@ -46,7 +46,7 @@ async fn large_snapshot_uses_bounded_memory() -> Result<()> {
     let status = run(&tool("etcdutl")?, &["snapshot", "status", path_str(&file)])?;
     ensure!(status.contains("4001, "), "{status}");
     let restored = Cluster::prepare(Options::candidate(1)?)?;
-    restore(&tripod(), &file, &restored, &[])?;
+    restore(&tripod(), &file, &restored, KEEP_REVISIONS)?;
     let restored = start(restored).await?;
     let revision = client.revision().await?;
     let want = client.hash_kv(revision).await?.hash;

@@ -43,7 +43,7 @@ async fn failed_link_to_the_leader_does_not_lose_a_center() -> Result<()> {
     for (member, center) in cluster.members.iter_mut().zip(CENTERS) {
         let address = member.netns()?.address();
         member.add_flag(format!("--center={center}"));
-        member.add_flag(format!("--orchestrator-listen={address}:6443"));
+        member.serve_kubernetes(format!("{address}:6443"))?;
         addresses.push(address.to_string());
     }
     cluster.start_stopped().await?;

@@ -55,7 +55,7 @@ start_tripod() { # NAME PORT_OFFSET FLAGS...
   client=$(url $(($2 + 1))) peer=$(url $(($2 + 2)))
   start "$1" "$tripod" serve --data-dir "$dir/$1" --orchestrator-listen 127.0.0.1:$((port + $2)) \
     --listen-client-urls "$client" --advertise-client-urls "$client" --listen-peer-urls "$peer" \
-    --initial-advertise-peer-urls "$peer" --initial-cluster "default=$peer" "${@:3}"
+    --initial-advertise-peer-urls "$peer" --initial-cluster "default=$peer" --pod-security-level=privileged "${@:3}"
   wait_until_ready $((port + $2))
   "$tripod" kubeconfig --data-dir "$dir/$1" >"$dir/$1.kubeconfig"
 }

@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use tripod::net::tls::Connector;
+use tripod::{encryption::KeyFile, net::tls::Connector};
 
 use crate::{
     binary::ServerBinary, client::Client, concurrency::acquire_permit, http::Http,
@@ -159,6 +159,17 @@ impl Member {
     /// Adds a flag for subsequent starts. The last occurrence of a flag wins.
     pub fn add_flag(&mut self, flag: impl Into<String>) {
         self.flags.push(flag.into());
+    }
+
+    /// Serves the Kubernetes API at `address` from the next start, with the cluster's encryption key.
+    pub fn serve_kubernetes(&mut self, address: impl std::fmt::Display) -> Result<()> {
+        let keys = self.log_path.with_file_name("encryption.keys");
+        if !keys.exists() {
+            KeyFile::generate(&keys)?;
+        }
+        self.add_flag(format!("--encryption-key-file={}", keys.display()));
+        self.add_flag(format!("--orchestrator-listen={address}"));
+        Ok(())
     }
 
     /// Removes a flag added by [`Member::add_flag`].

@@ -148,6 +148,9 @@ pub fn member_flags(cluster: &Cluster, member: &Member) -> Vec<String> {
     ]
 }
 
+/// Makes a restore by Tripod keep the revisions and the history, as one by etcd does.
+pub const KEEP_REVISIONS: &[&str] = &["--bump-revision=0"];
+
 /// Restores a file into every member of a cluster that is not started yet.
 pub fn restore(binary: &Path, file: &Path, cluster: &Cluster, extra: &[&str]) -> Result<()> {
     for member in &cluster.members {

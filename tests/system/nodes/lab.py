@@ -185,8 +185,11 @@ class Lab:
     def start_member(self, name):
         ip = self.member_ips[name]
         cluster = ",".join(f"{member}=http://{address}:2380" for member, address in self.member_ips.items())
+        keys = self.dir / "encryption.keys"
+        if not keys.exists():
+            subprocess.run([self.tripod, "encryption", "generate-key", keys], check=True, capture_output=True)
         self.members[name] = self.machines["lan"].start(
-            name, self.tripod, "serve", "--name", name, "--data-dir", self.dir / f"{name}.etcd",
+            name, self.tripod, "serve", "--encryption-key-file", keys, "--pod-security-level=privileged", "--name", name, "--data-dir", self.dir / f"{name}.etcd",
             "--listen-client-urls", f"http://{ip}:2379", "--advertise-client-urls", f"http://{ip}:2379",
             "--listen-peer-urls", f"http://{ip}:2380", "--initial-advertise-peer-urls", f"http://{ip}:2380",
             "--initial-cluster", cluster, "--orchestrator-listen", f"{ip}:6443", "--center", CENTERS.get(name, "north"),
