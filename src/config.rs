@@ -431,7 +431,7 @@ impl Default for Config {
             initial_cluster_state: ClusterState::New,
             auto_join: false,
             allow_partial_bootstrap: false,
-            initial_cluster_token: "etcd-cluster".to_owned(),
+            initial_cluster_token: member_id::DEFAULT_TOKEN.to_owned(),
             strict_reconfig_check: true,
             pre_vote: true,
             auto_compaction_mode: CompactionMode::Periodic,

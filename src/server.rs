@@ -293,7 +293,8 @@ impl Member {
             *recovery.usage.lock() = Arc::clone(member.client.usage());
         }
         if let Some(bound) = metrics_frontend {
-            let handle = observe::serve(bound, member.client.clone(), member.diagnostics.clone());
+            let handle =
+                observe::serve(bound, member.client.clone(), member.diagnostics.clone(), &config);
             match handle {
                 Ok(handle) => {
                     member.metrics_addrs = handle.addresses().to_vec();

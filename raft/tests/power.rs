@@ -120,3 +120,27 @@ async fn single_member_keeps_acknowledged_writes() {
 async fn three_members_keep_acknowledged_writes() {
     run_power_losses(3, 12).await;
 }
+
+/// Without it, recovery would take damage to the last acknowledged write for a torn write.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_member_keeps_its_watermark_through_a_power_loss() {
+    let simulated = Arc::new(SimulatedPlatform::default());
+    let platform = simulated.clone();
+    let mut cluster = Cluster::with_config(1, 1, move |config| {
+        config.platform = platform.clone();
+        (config.flush_interval_ms, config.engine_sync_interval_ms) = (5, 10);
+    })
+    .await;
+    for round in 0..8 {
+        cluster.node(cluster.leader().await).propose(put("k", "v")).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let disks: Vec<_> = simulated.disks.lock().unwrap().values().cloned().collect();
+        let watermark = || disks.iter().find_map(|disk| disk.contents("synced")).unwrap();
+        let written = watermark();
+        cluster.kill(1).await;
+        disks.iter().for_each(FaultDisk::power_cycle);
+        assert_eq!(watermark(), written, "round {round}");
+        cluster.start(1);
+    }
+    cluster.shutdown().await;
+}

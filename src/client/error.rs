@@ -23,7 +23,7 @@ pub enum Error {
     /// An anonymous caller tried to access keys reserved for the Kubernetes API.
     #[error(
         "etcdserver: permission denied: keys under /registry/ are reserved for the \
-         Kubernetes API, and this request would modify them or read secrets; use kubectl, \
+         Kubernetes API, and this request would read or modify them; use kubectl, \
          or authenticate with a client certificate (--client-cert-auth) or as a user"
     )]
     Reserved,

@@ -78,6 +78,15 @@ impl Client {
         if !self.is_short(0, START_DIVISOR) {
             return true;
         }
+        // A snapshot or a hash holds pruning back, so more compaction would free nothing yet.
+        let is_held = {
+            let state = self.node.state().read();
+            state.pruned_revision() < state.compact_revision()
+        };
+        if is_held {
+            sleep(50 * POLL_INTERVAL).await;
+            return true;
+        }
         let revision = {
             let state = self.node.state().read();
             let live = state.prefix_bytes(b"")

@@ -47,10 +47,13 @@ pub(crate) fn restored_cluster_id(member_ids: &[u64], fingerprint: &[u8]) -> u64
     first_eight_bytes(hash)
 }
 
-/// Returns the form in which members compare their cluster tokens.
+/// The default of `--initial-cluster-token`.
+pub(super) const DEFAULT_TOKEN: &str = "etcd-cluster";
+
+/// Returns the form in which members compare their cluster tokens, or 0 for the default.
 #[must_use]
 pub(crate) fn token_digest(cluster_token: &str) -> u64 {
-    member_id::<&str>(&[], cluster_token)
+    if cluster_token == DEFAULT_TOKEN { 0 } else { member_id::<&str>(&[], cluster_token) }
 }
 
 fn member_id<S: AsRef<str>>(peer_urls: &[S], suffix: &str) -> u64 {

@@ -110,7 +110,8 @@ impl PeerTls {
     ///
     /// # Errors
     /// [`tls::Error`] for the first file that cannot be used.
-    pub fn new(settings: Settings, checks_membership: bool) -> Result<Self, tls::Error> {
+    pub fn new(mut settings: Settings, checks_membership: bool) -> Result<Self, tls::Error> {
+        settings.files.is_for_peers = true;
         Ok(Self {
             acceptor: Arc::new(Acceptor::new(settings.clone())?),
             connector: Arc::new(Connector::for_peers(settings)?),

@@ -57,7 +57,7 @@ pub use cert_info::{CertInfo, read_cert_info};
 pub use client::{Connector, Trust};
 pub use crl::revoked_serials;
 pub use distrust::TrustedStream;
-pub use files::Files;
+pub use files::{CLIENTS_ONLY, Files};
 pub use generate::{BACKDATE_S, CertKeyPair, CertificateAuthority, Subject};
 pub use half_open::HANDSHAKES_MAX;
 pub use inventory::{CertificateReport, CertificateSource, CertificateStatus, Inventory};

@@ -43,27 +43,30 @@ fn generated_file(config: &Config) -> Option<PathBuf> {
     (is_needed && !is_set(encryption_key_file)).then(|| config.data_dir.join(GENERATED_FILE))
 }
 
-/// Rejects a key file that would be copied or stolen together with the data, and the lack of one where
-/// a generated key would not reach those who need it.
+/// Fails if a generated key would not reach those who need it.
+fn check_generated(config: &Config, is_alone: bool) -> Result<(), StartError> {
+    let generated = generated_file(config).filter(|_| !is_alone || config.backup.is_enabled());
+    let Some(generated) = generated else { return Ok(()) };
+    let need = match is_alone {
+        true => "its backups need a key that outlives this disk",
+        false => "all members need the same key",
+    };
+    let source = match generated.exists() {
+        true => format!("move {} out of the data directory", generated.display()),
+        false => "create one with 'tripod encryption generate-key FILE'".to_owned(),
+    };
+    Err(StartError::Config(ConfigError::Orchestrator(format!(
+        "the Kubernetes API encrypts Secrets, and {need}: {source}, and pass it to every member \
+         in --encryption-key-file; or store them in plaintext with --encryption=false"
+    ))))
+}
+
+/// Rejects a key file that would be copied or stolen together with the data.
 pub(super) fn check_config(config: &Config, join: &Join) -> Result<(), StartError> {
-    let is_alone = config.initial_cluster.len() == 1 && !matches!(join, Join::Through(_));
-    if let Some(generated) =
-        generated_file(config).filter(|_| !is_alone || config.backup.is_enabled())
-    {
-        let need = if is_alone {
-            "its backups need a key that outlives this disk"
-        } else {
-            "all members need the same key"
-        };
-        let source = match generated.exists() {
-            true => format!("move {} out of the data directory", generated.display()),
-            false => "create one with 'tripod encryption generate-key FILE'".to_owned(),
-        };
-        return Err(StartError::Config(ConfigError::Orchestrator(format!(
-            "the Kubernetes API encrypts Secrets, and {need}: {source}, and pass it to every member \
-             in --encryption-key-file; or store them in plaintext with --encryption=false"
-        ))));
-    }
+    check_generated(
+        config,
+        config.initial_cluster.len() == 1 && !matches!(join, Join::Through(_)),
+    )?;
     let file = &config.orchestrator.encryption_key_file;
     let mut dirs = [config.data_dir.as_path()].into_iter().chain(config.separate_wal_dir());
     match dirs.find(|dir| is_set(file) && resolve(file).starts_with(resolve(dir))) {
@@ -96,7 +99,12 @@ pub(super) async fn start(
     progress: &tokio::sync::watch::Sender<super::State>,
 ) -> Result<(), StartError> {
     let (client, generated) = (client.internal(), generated_file(config));
-    if let Some(path) = generated.as_deref().filter(|path| !path.exists()) {
+    // A restored store needs the key that it was written with.
+    let has_key = async || client.get(records::WRITE_KEY).await.is_ok_and(|it| it.is_some());
+    if let Some(path) = generated.as_deref().filter(|path| !path.exists())
+        && !has_key().await
+    {
+        check_generated(config, client.node().status().members.len() == 1)?;
         KeyFile::generate(path).map_err(|error| StartError::Kubernetes {
             action: "encrypt Secrets".to_owned(),
             reason: error.to_string(),

@@ -160,15 +160,16 @@ pub(super) fn serve(
     bound: frontend::BoundFrontend,
     base: Client,
     diagnostics: Diagnostics,
+    config: &Config,
 ) -> Result<FrontendHandle, StartError> {
+    let access = BrowserAccess::from_config(config);
     let factory = Arc::new(move || {
         let client = thread_local_client(&base);
         let health = Health::new(client, diagnostics.source.health.clone());
         let observer = Rc::new(diagnostics.clone());
         Handlers {
             services: Rc::new(NoServices("this port serves metrics and health only")),
-            http: BrowserAccess::default()
-                .guard(Rc::new(MetricsHandler::new(Rc::new(health), observer))),
+            http: access.guard(Rc::new(MetricsHandler::new(Rc::new(health), observer))),
             // Not counted as client connections.
             connections: Arc::default(),
         }

@@ -41,6 +41,8 @@ const CHECKSUM_BYTES: u64 = 32;
 /// The database size is a multiple of this, so any remainder is the checksum.
 const SECTOR_BYTES: u64 = 512;
 const READ_BYTES: usize = 1 << 20;
+/// A higher revision comes from a restore, which takes the time in microseconds.
+const TIMED_REVISION_MIN: i64 = 1_000_000_000_000_000;
 /// The temporary directory used during the restore.
 const PART_DIR: &str = "member.part";
 
@@ -184,8 +186,11 @@ fn populate(
         tripod_raft::bootstrap_restored(&raft_config(config, &identity, temp_dir.into()), members)?;
     let engine = DiskEngine::open(&temp_dir.join(store::DIR))?;
     let engine: Arc<dyn Engine> = Arc::new(engine);
-    // The part of the default that needs no clock.
-    let bump = restore.bump.map_or(default_bump(0, 0, 0), |amount| RevisionBump { amount });
+    // The clock does the rest of the default. A constant on top of an earlier restore's time would
+    // overtake it, and give two restores the same revisions.
+    let is_timed = etcd::read_compact_revision(reader)? >= TIMED_REVISION_MIN;
+    let amount = restore.bump.unwrap_or(if is_timed { 1 } else { default_bump(0, 0, 0).amount });
+    let bump = RevisionBump { amount };
     let imported =
         etcd::import(reader, &engine, &last_applied, Some(bump).filter(|it| it.amount > 0))?;
     if restore.bump.is_none() {

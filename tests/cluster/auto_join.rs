@@ -231,6 +231,18 @@ async fn cluster_without_the_flag_admits_nobody() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_with_another_token_is_not_admitted() -> Result<()> {
+    let mut cluster = Cluster::start(options(1)?).await?;
+    cluster.members[0].client().put("kept", "1").await?;
+    let index = cluster.prepare_member()?;
+    cluster.members[index].add_flag("--initial-cluster-token=staging");
+    cluster.members[index].start()?;
+    wait_for_log(&cluster.members[index], "--initial-cluster-token").await?;
+    settled_id(&cluster.members[0], 1).await?;
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificate_of_a_client_cannot_join() -> Result<()> {
     let certificates = Certificates::generate()?;
     let mut options = options(1)?;
@@ -253,6 +265,8 @@ fn unusable_combinations_are_rejected() -> Result<()> {
     let dir = tempfile::tempdir()?;
     for (flags, message) in [
         (&["--auto-join", "--wal-dir=wal"][..], "--auto-join cannot be combined with --wal-dir"),
+        // No interface has this address, so the member could not listen even if it were accepted.
+        (&["--auto-join", "--listen-peer-urls=http://192.0.2.1:1"], "would admit anyone"),
         (&["--enable-auth"], "--enable-auth requires --client-cert-auth"),
     ] {
         let mut command = Command::new("timeout");

@@ -8,10 +8,12 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
+use tripod::etcd::proto::etcdserverpb::MoveLeaderRequest;
 use tripod_test_support::{
+    binary::tripod,
     cluster::{Cluster, Options, START_TIMEOUT},
-    purged_log::{fill, fingerprint, options},
-    wait,
+    purged_log::{fill, fingerprint, options, raft_index, wait_purged},
+    snapshot, wait,
 };
 
 /// Timeout for a starting member to either serve or exit.
@@ -142,6 +144,60 @@ async fn corrupt_acknowledged_write_is_not_treated_as_torn_tail() -> Result<()> 
     ensure!(!status.success() && log.contains(".wal at offset"), "{status}: {log}");
     cluster.suppress_logs();
     Ok(())
+}
+
+/// A power loss can take the record of how far the log was synced.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damaged_tail_is_kept_aside_and_logged() -> Result<()> {
+    const LAST: &[u8] = b"the last acknowledged value";
+    let mut cluster = Cluster::start(Options::candidate(1)?).await?;
+    cluster.members[0].client().put("k", LAST).await?;
+    cluster.members[0].kill()?;
+    let wal = cluster.members[0].data_dir.join("member/wal");
+    let segment = flip_in_log(&cluster.members[0].data_dir, LAST)?;
+    // Later records would prove that this one was synced.
+    let mut bytes = fs::read(&segment)?;
+    let start = bytes.windows(LAST.len() - 2).position(|part| *part == LAST[2..]);
+    bytes[start.context("the value is missing")? + LAST.len() - 2..].fill(0);
+    fs::write(segment, bytes)?;
+    fs::remove_file(wal.join("synced"))?;
+    fs::remove_dir_all(wal.with_file_name("store"))?;
+    cluster.start_stopped().await?;
+    let log = cluster.members[0].log();
+    ensure!(log.lines().any(|it| it.contains("warn") && it.contains("00000001.dropped")), "{log}");
+    let kept = fs::read(wal.join("00000001.dropped"))?;
+    ensure!(kept.windows(LAST.len() - 2).any(|part| *part == LAST[2..]));
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_that_missed_many_leaders_keeps_a_copy_of_its_data() -> Result<()> {
+    let mut cluster = Cluster::start(options(3)?).await?;
+    cluster.members[2].client().put("old", "1").await?;
+    let index = raft_index(&cluster).await?;
+    cluster.members[2].stop()?;
+    for _ in 0..160 {
+        wait::eventually("the other member leads", START_TIMEOUT, || async {
+            let leader = cluster.leader().await?;
+            let [from, to] = [leader, 1 - leader].map(|it| cluster.members[it].client());
+            let target_id = to.put("new", "1").await?.header.context("no header")?.member_id;
+            Ok(from.maintenance().move_leader(MoveLeaderRequest { target_id }).await?)
+        })
+        .await?;
+    }
+    wait_purged(&cluster, index).await?;
+    cluster.start_stopped().await?;
+    let mut copies = files(&cluster.members[2].data_dir)?;
+    copies.retain(|file| file.to_string_lossy().contains("/unchecked-"));
+    ensure!(copies.len() == 1, "{copies:?}");
+
+    let copy = Cluster::prepare(Options::candidate(1)?)?;
+    snapshot::restore(&tripod(), &copies[0], &copy, &["--skip-hash-check"])?;
+    let copy = snapshot::start(copy).await?;
+    let keys = copy.members[0].client().range_all(0).await?.kvs;
+    ensure!(keys.len() == 1 && keys[0].key == "old", "{keys:?}");
+    copy.close()?;
+    cluster.close()
 }
 
 /// Flips a bit of `text` in the only log segment that has it, and returns that segment.

@@ -1,8 +1,12 @@
 //! Flags that `tripod ctl` adopts from etcdctl 3.6, and its failover between endpoints.
 
-use std::process::{Command, Output};
+use std::{
+    io::{Read as _, Write as _},
+    process::{Command, Output, Stdio},
+    time::Instant,
+};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use tripod::etcd::proto::etcdserverpb::SnapshotRequest;
 use tripod_test_support::{
     cluster::{Cluster, Options, START_TIMEOUT},
@@ -83,6 +87,71 @@ fn ctl(endpoints: &[String], args: &str) -> Command {
 fn stdout(output: Output) -> Result<String> {
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(String::from_utf8(output.stdout)?)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lock_leaves_no_process_of_its_command() -> Result<()> {
+    let cluster = Cluster::start(Options::candidate(1)?).await?;
+    let endpoints = [cluster.members[0].client_url()];
+    for is_killed in [false, true] {
+        let mut lock = ctl(&endpoints, "lock --ttl=2 job -- sh -c");
+        let mut lock = lock.arg("(echo; sleep 100); true").stdout(Stdio::piped()).spawn()?;
+        let mut output = lock.stdout.take().context("no pipe")?;
+        output.read_exact(&mut [0])?;
+        let started = Instant::now();
+        if is_killed {
+            lock.kill()?;
+        } else {
+            let leases = stdout(ctl(&endpoints, "lease list").output()?)?;
+            stdout(ctl(&endpoints, "lease revoke").args(leases.lines().last()).output()?)?;
+        }
+        // Every process of the command holds the pipe open.
+        output.read_to_end(&mut Vec::new())?;
+        ensure!(started.elapsed() < START_TIMEOUT, "a process has outlived the lock");
+        ensure!(!lock.wait()?.success());
+    }
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn txn_ignores_no_input() -> Result<()> {
+    let cluster = Cluster::start(Options::candidate(1)?).await?;
+    for (input, is_valid) in [
+        ("version(\"k\") = \"0\" && version(\"k\") = \"2\"\n\nput r yes\n\n\n", false),
+        ("\nput r two words\n\n\n", false),
+        ("version(\"k\") = \"0\"\n\n\nput r yes\n\nput r no\n\n", false),
+        ("\u{feff}version(\"k\") = \"0\"\r\n\r\nput r yes\r\n\r\n\r\n", true),
+    ] {
+        let mut file = tempfile::NamedTempFile::new()?;
+        file.write_all(input.as_bytes())?;
+        let output = ctl(&[cluster.endpoints()], "txn").stdin(file.reopen()?).output()?;
+        ensure!(output.status.success() == is_valid, "{input:?}: {output:?}");
+        ensure!(cluster.members[0].client().get("r").await?.count == i64::from(is_valid));
+    }
+    cluster.close()
+}
+
+/// A StatefulSet restarts the last member first, and does not wait for the others.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn upgrade_hook_refuses_a_rollout_that_would_take_the_quorum() -> Result<()> {
+    let mut cluster = Cluster::start(Options::candidate(3)?).await?;
+    let urls: Vec<_> = cluster.members.iter().map(|it| it.peer_url()).collect();
+    let hook = format!("member retain --before-restarts --peer-urls={}", urls.join(","));
+    for (down, url) in urls.iter().enumerate() {
+        cluster.members[down].stop()?;
+        let up = &cluster.members[(down + 1) % 3];
+        eventually("a write", START_TIMEOUT, || async { Ok(up.client().put("k", "").await?) })
+            .await?;
+        let mut command = Command::new(env!("CARGO_BIN_EXE_tripod"));
+        let output = command
+            .args(["ctl", "--endpoints", &up.client_url()])
+            .args(hook.split(' '))
+            .output()?;
+        let is_refused = String::from_utf8_lossy(&output.stderr).contains(url);
+        ensure!((is_refused, output.status.success()) == (down != 2, down == 2), "{output:?}");
+        cluster.start_stopped().await?;
+    }
+    cluster.close()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -265,6 +265,7 @@ async fn wiped_member_that_starts_alone_accepts_no_entries() -> Result<()> {
     cluster.members[wiped].kill()?;
     cluster.members[wiped].wipe()?;
     [leader, other].iter().try_for_each(|index| cluster.members[*index].pause())?;
+    cluster.members[wiped].add_flag("--allow-partial-bootstrap");
     cluster.members[wiped].start()?;
     wait::eventually("it bootstraps again", START_TIMEOUT, || async {
         ensure!(cluster.members[wiped].data_dir.join("member/wal").exists());
@@ -281,7 +282,7 @@ async fn wiped_member_that_starts_alone_accepts_no_entries() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn initial_member_that_starts_late_follows_an_added_leader() -> Result<()> {
     let options = Options::candidate(3)?.flag("--strict-reconfig-check=false");
-    let mut cluster = Cluster::prepare(options)?;
+    let mut cluster = Cluster::prepare(options.flag("--allow-partial-bootstrap"))?;
     cluster.members[..2].iter_mut().try_for_each(Member::start)?;
     cluster.members[0].wait_healthy(START_TIMEOUT).await?;
     let added = cluster.prepare_member()?;

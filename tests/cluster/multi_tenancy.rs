@@ -218,7 +218,7 @@ async fn safe_mode_serves_the_api_without_controllers() -> Result<()> {
 
 #[tokio::test]
 async fn tenant_stays_within_its_namespace() -> Result<()> {
-    let fixture = Fixture::start(&["--pod-security-level=baseline"]).await?;
+    let fixture = Fixture::start(&[]).await?;
     fixture.add_tenant("a", "admin").await?;
     let mut pod = sleep_template("infinity");
     pod["metadata"] = json!({ "name": "p" });

@@ -11,13 +11,18 @@ use tripod::etcd::proto::{
 };
 use tripod_test_support::{
     auth::{ROOT_PASSWORD, enable, login, with_token},
+    binary::tripod,
     client::{Client, open_ended},
     cluster::{Cluster, Options, START_TIMEOUT},
     port::Port,
+    process,
     process::run,
+    tenants::Fixture,
     tls::{Certificates, client_flags},
     wait,
 };
+
+use crate::encryption::{SECRETS, files_with, plaintext, secret};
 
 /// A secret key that exists in every cluster, so the tests need not create one.
 const CA_KEY: &str = "/registry/tripod.io/authority";
@@ -56,6 +61,36 @@ async fn watch(client: &Client, key: &str, end: &str) -> Result<pb::WatchRespons
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let mut responses = client.watch_service().watch(open_ended(vec![request])).await?.into_inner();
     responses.message().await?.context("the stream ended")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn defaults_keep_objects_from_anonymous_clients_and_secrets_from_the_disk() -> Result<()> {
+    let fixture = Fixture::start(&[]).await?;
+    fixture.call("POST", SECRETS, secret("first")).await?;
+    let member = &fixture.cluster.members[0];
+    let client = member.client();
+    client.put("mine", "1").await?;
+    ensure_denied(client.get("/registry/namespaces/default").await, "reading a namespace")?;
+    ensure!(watch(&client, PODS, "/registry/pods0").await?.canceled, "pods can be watched");
+    ensure!(files_with(&plaintext(), &member.data_dir.join("member"))?.is_empty());
+
+    let dir = tempfile::tempdir()?;
+    let redirect = r#"umask 022; "$0" kubeconfig --data-dir "$1" >admin; stat -c %a admin"#;
+    let mut sh = std::process::Command::new("sh");
+    sh.args(["-ec", redirect]).arg(tripod()).arg(&member.data_dir).current_dir(&dir);
+    ensure!(process::run(&mut sh)? == "600\n", "others can read the administrator's key");
+    fixture.cluster.close()
+}
+
+#[test]
+fn several_members_need_one_key() -> Result<()> {
+    let mut cluster =
+        Cluster::prepare(Options::candidate(3)?.flag("--orchestrator-listen=127.0.0.1:0"))?;
+    let member = &mut cluster.members[0];
+    member.start()?;
+    ensure!(!member.wait_exit(START_TIMEOUT)?.success());
+    ensure!(member.log().contains("tripod encryption generate-key"), "{}", member.log());
+    cluster.close()
 }
 
 async fn check_anonymous_access(client: &Client) -> Result<()> {

@@ -95,6 +95,51 @@ async fn revision_bump_cancels_old_watches() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn default_restore_never_reuses_a_revision() -> Result<()> {
+    let dir = TempDir::new()?;
+    let (file, want, _) = save_snapshot(Options::candidate(1)?, &tripod(), dir.path(), 60).await?;
+    // A client may have seen any revision of the old cluster, or of an earlier restore.
+    let mut seen = want.revision + 1_000_000;
+    let later = dir.path().join("later.db");
+    for file in [&file, &file, &later, &later, &file] {
+        let cluster = Cluster::prepare(Options::candidate(3)?)?;
+        restore(&tripod(), file, &cluster, &[])?;
+        let cluster = start(cluster).await?;
+        let client = cluster.members[1].client();
+        let found = client.range_all(0).await?;
+        ensure!(found.kvs.len() == want.samples[0].2.len());
+        ensure!(found.header.is_some_and(|it| it.revision > seen), "{:?}", found.header);
+        if !later.exists() {
+            run(
+                &tripod(),
+                &[
+                    "snapshot",
+                    "save",
+                    path_str(&later),
+                    "--endpoints",
+                    &cluster.members[0].client_url(),
+                ],
+            )?;
+        }
+        let mut watch = client.watch_all(seen + 1).await?;
+        let written = client.put("more", "x").await?.header.context("no header")?.revision;
+        loop {
+            let message = watch.message().await?.context("the watch has ended")?;
+            ensure!(message.events.is_empty(), "the watch goes on as if it had missed nothing");
+            if message.compact_revision > seen {
+                break;
+            }
+        }
+        cluster.wait_consistent(written).await?;
+        let v2 = cluster.members[2].http().form("PUT", "/v2/keys/k", "value=x")?.json()?;
+        ensure!(v2["node"]["createdIndex"].as_i64() > Some(seen), "{v2}");
+        seen = written;
+        cluster.close()?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_restore_fails_with_advice() -> Result<()> {
     let dir = TempDir::new()?;
     let (file, ..) = save_snapshot(Options::candidate(1)?, &tripod(), dir.path(), 60).await?;

@@ -50,6 +50,16 @@ fn migration_that_cannot_finish_changes_nothing() -> Result<()> {
 }
 
 #[test]
+fn migration_survives_the_past_of_its_source() -> Result<()> {
+    run(script("tests/compat/migration/pasts.py").arg(tripod()))
+}
+
+#[test]
+fn migration_keeps_the_certificates_of_clients() -> Result<()> {
+    run(script("tests/compat/migration/pki.py").arg(tripod()))
+}
+
+#[test]
 fn workflows_pass_actionlint() -> Result<()> {
     let workflows = ["test", "release"].map(|name| format!(".github/workflows/{name}.yml"));
     run(Command::new(tool_path("actionlint/bin/actionlint")?)

@@ -218,14 +218,13 @@ impl Migration {
         }
         let flags = &self.source_flags;
         // Each member has its own --enable-v2.
-        let has_keys =
-            join_all(flags.endpoints.iter().map(|it| source::has_v2_keys(it, flags))).await;
+        let answers = join_all(flags.endpoints.iter().map(|it| source::serves_v2(it, flags))).await;
         ensure!(
-            !has_keys.iter().any(|it| matches!(it, Ok(true))),
-            "etcd has v2 keys, which are not copied; move them yourself (docs/runbooks/migration.md#v2-keys), \
+            !answers.iter().any(|it| matches!(it, Ok(true))),
+            "etcd serves v2 keys, which are not copied, and of which it lists only some; move them yourself (docs/runbooks/migration.md#v2-keys), \
              and run this with --without-v2"
         );
-        let answer = has_keys.into_iter().reduce(Result::or).expect("--from is required");
+        let answer = answers.into_iter().reduce(Result::or).expect("--from is required");
         answer.map(drop).context(
             "cannot ask etcd for v2 keys, which are not copied; if it has none, add --without-v2",
         )
@@ -236,6 +235,7 @@ impl Migration {
         if self.check().await?.is_none() {
             self.check_portable().await?;
         }
+        let members = self.source_members().await.ok();
         let follow = async || {
             // etcd may have been stopped since.
             if let Some(revision) = self.target.state().await?.opened_at() {
@@ -248,7 +248,7 @@ impl Migration {
             Ok(follower.state.opened_at)
         };
         let revision = self.retry(follow).await?;
-        self.guard_source(revision).await
+        self.guard_source(revision, members).await
     }
 
     /// Repeats `attempt` after each error that may pass, and says so.

@@ -132,13 +132,21 @@ impl HttpHandler for Guard {
         context: CallContext,
     ) -> LocalBoxFuture<'static, Response<HttpBody>> {
         let origin = match self.access.check(&request, context.is_tls, context.has_certificate) {
-            Ok(Some(origin)) => origin,
-            Ok(None) => return self.inner.handle(request, context),
+            Ok(None) if !is_browser(request.headers()) => {
+                return self.inner.handle(request, context);
+            }
+            Ok(origin) => origin,
             Err(rejection) => return Box::pin(std::future::ready(*rejection)),
         };
         let pending = self.inner.handle(request, context);
         Box::pin(async move {
             let mut response = pending.await;
+            let Some(origin) = origin else {
+                // Over cleartext, a browser does not say that another page embeds the response.
+                let policy = HeaderValue::from_static("same-origin");
+                response.headers_mut().insert("cross-origin-resource-policy", policy);
+                return response;
+            };
             response.headers_mut().extend([
                 (header::ACCESS_CONTROL_ALLOW_ORIGIN, origin),
                 (

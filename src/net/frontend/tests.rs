@@ -243,6 +243,17 @@ fn shutdown_drains_requests_and_closes_port() {
 }
 
 #[test]
+fn unspecified_ipv4_address_takes_ipv6_too() {
+    let listen = vec![ListenerConfig::from(SocketAddr::from(([0; 4], 0)))];
+    let handle = Frontend { listen, ..loopback() }.bind().unwrap().run(factory()).unwrap();
+    for host in ["127.0.0.1", "::1"] {
+        let address = SocketAddr::new(host.parse().unwrap(), handle.addresses()[0].port());
+        assert!(!Client::connect(address).get("/").is_empty());
+    }
+    handle.join().unwrap();
+}
+
+#[test]
 fn factories_run_once_per_thread() {
     let built = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&built);

@@ -28,6 +28,9 @@ const SYSTEM_CA_BUNDLES: [&str; 5] = [
     "/etc/ssl/cert.pem",
 ];
 
+/// The line of a CA bundle after which the CAs are not trusted between peers.
+pub const CLIENTS_ONLY: &str = "# For clients only\n";
+
 fn invalid_file(path: &Path, reason: impl Into<String>) -> Error {
     Error::File { path: path.to_owned(), reason: reason.into() }
 }
@@ -35,29 +38,33 @@ fn invalid_file(path: &Path, reason: impl Into<String>) -> Error {
 /// The source of PEM files: some held in memory, and the file system for all other paths. Debug
 /// output leaves out the content.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Files(Vec<(PathBuf, Bytes)>);
+pub struct Files {
+    held: Vec<(PathBuf, Bytes)>,
+    /// Whether a file ends at [`CLIENTS_ONLY`].
+    pub(crate) is_for_peers: bool,
+}
 
 impl fmt::Debug for Files {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.0.iter().map(|(name, _)| name)).finish()
+        f.debug_list().entries(self.held.iter().map(|(name, _)| name)).finish()
     }
 }
 
 impl Files {
     /// Holds nothing in memory.
-    pub(super) const DISK: Self = Self(Vec::new());
+    pub(super) const DISK: Self = Self { held: Vec::new(), is_for_peers: false };
 
     /// Holds `content`, and returns the path that settings and error messages use for it.
     pub(crate) fn hold(&mut self, description: &str, content: &[u8]) -> PathBuf {
         let path = PathBuf::from(format!("<{description} in memory>"));
-        self.0.retain(|(name, _)| *name != path);
-        self.0.push((path.clone(), Bytes::copy_from_slice(content)));
+        self.held.retain(|(name, _)| *name != path);
+        self.held.push((path.clone(), Bytes::copy_from_slice(content)));
         path
     }
 
     /// Reads a file, enforcing the size limit.
     pub(super) fn read(&self, path: &Path) -> Result<Vec<u8>, Error> {
-        if let Some((_, content)) = self.0.iter().find(|(name, _)| name == path) {
+        if let Some((_, content)) = self.held.iter().find(|(name, _)| name == path) {
             return Ok(content.to_vec());
         }
         let io = |source| Error::Io { action: "read", path: path.to_owned(), source };
@@ -69,7 +76,9 @@ impl Files {
 
     /// Reads a PEM file.
     pub(super) fn pem(&self, path: &Path) -> Result<String, Error> {
-        Ok(crate::text::pem(&self.read(path)?))
+        let mut pem = crate::text::pem(&self.read(path)?);
+        pem.truncate(pem.find(CLIENTS_ONLY).filter(|_| self.is_for_peers).unwrap_or(pem.len()));
+        Ok(pem)
     }
 
     /// Reads all certificates from a PEM file, which must contain at least one.

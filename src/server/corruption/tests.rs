@@ -1,5 +1,8 @@
 use anyhow::{Context as _, Result, ensure};
-use tripod_storage::command::{Command, Put};
+use tripod_storage::{
+    command::{Command, Put},
+    v2 as tree,
+};
 
 use super::*;
 use crate::server::Member;
@@ -115,6 +118,30 @@ async fn corrupt_value_raises_alarm_and_blocks_writes() -> Result<()> {
     for member in members {
         member.shutdown().await;
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn differing_v2_keys_raise_the_alarm() -> Result<()> {
+    assert_eq!(Config::default().corrupt_check_time, Duration::from_secs(3600));
+    let dir = tempfile::tempdir()?;
+    let members =
+        cluster(dir.path(), |config| config.corrupt_check_time = Duration::from_millis(300))
+            .await?;
+    let victim = (leader(&members).await? + 1) % 3;
+    for (index, member) in members.iter().enumerate() {
+        member.client().get("k").await?;
+        let mut state = member.client().node().state().write();
+        let last_applied = state.last_applied().cloned().context("no entry has been applied")?;
+        let op =
+            tree::Op::Set { dir: false, value: if index == victim { "a" } else { "b" }.into() };
+        let write =
+            tree::Write { key: "/k".into(), op, expires_ns: None, refresh: false, now_ns: 0 };
+        state.apply(last_applied, vec![Command::V2(Box::new(tree::Change::Write(write)))])?;
+    }
+    let id = members[victim].client().identity().member_id;
+    assert_eq!(wait_for_alarms(&members).await?, [(id, AlarmKind::Corrupt)]);
+    futures::future::join_all(members.into_iter().map(Member::shutdown)).await;
     Ok(())
 }
 

@@ -144,6 +144,9 @@ impl StateMachine {
                 check(is_same, "another command has replaced the users meanwhile; run this again")?;
                 check(term < COUNTER_MAX.cast_unsigned(), "the term is too high")?;
                 self.replace_leases(leases.into_iter().collect())?;
+                if migration.source_id == RESTORE_ID {
+                    self.v2.skip_indexes(revision.cast_unsigned().saturating_sub(self.v2.index()));
+                }
                 (migration.opened_at, migration.term_offset) = (Some(revision), term);
                 self.term_offset.store(term, Ordering::Release);
                 self.tables.take_staged();

@@ -127,6 +127,15 @@ impl RecordCodec {
         })
     }
 
+    /// Returns `header` with the tag of this segment, and the length that it states.
+    pub(super) fn retag(
+        self,
+        mut header: [u8; RECORD_HEADER_BYTES],
+    ) -> ([u8; RECORD_HEADER_BYTES], usize) {
+        header[12..14].copy_from_slice(&self.tag.to_le_bytes());
+        (header, u32::from_le_bytes(to_array(&header[4..8])) as usize)
+    }
+
     /// Returns true if the record's checksum matches.
     pub(super) fn verify(self, header: &[u8; RECORD_HEADER_BYTES], payload: &[u8]) -> bool {
         self.checksum(&header[4..], &[payload]).to_le_bytes() == header[..4]

@@ -127,11 +127,29 @@ impl<'a> Scanner<'a> {
         Ok(Some(Record { offset: to_u32(pos), end: to_u32(self.offset), header, payload }))
     }
 
+    /// Returns the size of the next record if its tag or its kind is damaged.
+    fn unparsable_bytes(&mut self) -> io::Result<Option<usize>> {
+        let header =
+            self.window.get(self.offset, RECORD_HEADER_BYTES)?.and_then(|it| it.try_into().ok());
+        let Some(header) = header.filter(|it| self.codec.parse(it).is_none()) else {
+            return Ok(None);
+        };
+        let (retagged, len) = self.codec.retag(header);
+        let payload = self.window.get(self.offset + RECORD_HEADER_BYTES as u64, len)?;
+        let is_record =
+            retagged == header || payload.is_some_and(|it| self.codec.verify(&retagged, it));
+        Ok(is_record.then(|| record_bytes(len)))
+    }
+
     /// Inspects the rest of the file after the last valid record.
     pub(super) fn tail(&mut self) -> io::Result<Tail> {
         let end = self.offset;
         let mut tail =
             Tail { end, stale: Vec::new(), stale_end: end, corrupt: false, sealed: false };
+        if let Some(bytes) = self.unparsable_bytes()? {
+            tail.stale.push(end);
+            tail.stale_end = (end + bytes as u64).min(self.window.file_bytes);
+        }
         let mut pos = end;
         while pos + RECORD_HEADER_BYTES as u64 <= self.window.file_bytes {
             if self.window.get(pos, ZEROS.len())?.is_some_and(|bytes| bytes == ZEROS) {

@@ -198,7 +198,9 @@ fn no_web_page_reaches_a_member() -> Result<()> {
             );
         }
     }
-    let response = http.request("GET", "/kv/k", &[], b"")?;
+    // Over cleartext, the request of another page's `<script>` looks like this.
+    let response = http.request("GET", "/kv/k", &[("User-Agent", "Mozilla/5.0")], b"")?;
     assert_eq!((response.status, response.header("access-control-allow-origin")), (200, None));
+    assert_eq!(response.header("cross-origin-resource-policy"), Some("same-origin"));
     server.close()
 }

@@ -198,11 +198,19 @@ class Balancer:
         self.endpoints = f"127.0.0.1:{self.port}"
         # Data that matches `trap` sets `is_trapped`, and waits for `is_released`.
         self.trap, self.is_trapped, self.is_released = None, threading.Event(), threading.Event()
-        threading.Thread(target=self.serve, args=[socket.create_server(("127.0.0.1", self.port))], daemon=True).start()
+        self.listener = socket.create_server(("127.0.0.1", self.port))
+        threading.Thread(target=self.serve, daemon=True).start()
 
-    def serve(self, listener):
+    def close(self):
+        self.listener.shutdown(socket.SHUT_RDWR)
+        self.redirect(self.cluster)
+
+    def serve(self):
         while True:
-            client = listener.accept()[0]
+            try:
+                client = self.listener.accept()[0]
+            except OSError:
+                return
             with self.lock, contextlib.suppress(OSError):
                 server = socket.create_connection(("127.0.0.1", random.choice(self.cluster.ports)))
                 self.sockets = [it for it in self.sockets if it.fileno() >= 0] + [client, server]

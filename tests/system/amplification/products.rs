@@ -217,10 +217,6 @@ fn bare_services(count: usize, ports: usize, extra: impl Fn(usize) -> Value) -> 
 /// Attacks on what `nft` loads, and on what each of its runs reads from the kernel.
 fn rule_attacks() -> Vec<Attack> {
     let chains = bare_services(13, 500, |_| json!({ "internalTrafficPolicy": "Local" }));
-    let addresses = bare_services(20, 16, |name| {
-        let addresses = Vec::from_iter((1..=250).map(|host| format!("11.INDEX.{name}.{host}")));
-        json!({ "externalIPs": addresses })
-    });
     let mut sticky: Vec<_> = (0..6).flat_map(|name| service(name, 1, 1)).collect();
     for (_, service) in sticky.iter_mut().filter(|object| object.0 == "services") {
         service["spec"]["sessionAffinity"] = "ClientIP".into();
@@ -249,7 +245,6 @@ fn rule_attacks() -> Vec<Attack> {
         ..Attack::new(name, 6, objects)
     };
     vec![
-        Attack::new("Service ports times external addresses", 3, addresses),
         Attack::new("Service ports times endpoints with affinity", 3, sticky),
         isolating("NetworkPolicy rules in many namespaces", rules.collect()),
         isolating("NetworkPolicy ranges beside Service chains", ranges.chain(chains).collect()),

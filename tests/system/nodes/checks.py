@@ -107,6 +107,11 @@ def external_services(lab):
     ping_output = lambda: lab.kubectl("exec", pod, "--", "ping", "-c", "1", "-W", "1", "elsewhere", check=False).stdout
     wait_for(lambda: f"({EXTERNAL_IP})" in ping_output(), "the ExternalName to resolve", 10)
     lab.kubectl("delete", "service", "elsewhere")
+    for name, expected in ("truncated", EXTERNAL_IP), ("broken", "SERVFAIL"):
+        lab.kubectl("create", "service", "externalname", name, f"--external-name={name}.example.com")
+        lookup = lambda: lab.kubectl("exec", pod, "--", "nslookup", "-type=a", f"{name}.default.svc.cluster.local", check=False).stdout
+        wait_for(lambda: expected in lookup(), f"{expected} for a {name} upstream answer", 10)
+        lab.kubectl("delete", "service", name)
 
 
 @check

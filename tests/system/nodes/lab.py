@@ -34,15 +34,24 @@ HTPASSWD = "reader:$2b$04$aaaaaaaaaaaaaaaaaaaaaOKeZyGRqfo32qEoK50QvxJFyQKENnoQC"
 # The upstream DNS server resolves every name to this address.
 EXTERNAL_IP = "192.0.2.99"
 DNS_SERVER = f"""
-import socket
+import socket, threading
+def respond(question, is_udp):
+    end = question.index(0, 12) + 5
+    is_cut, is_broken = is_udp and b"truncated" in question, b"broken" in question
+    is_a = question[end - 4:end] == bytes([0, 1, 0, 1]) and not is_cut and not is_broken
+    record = bytes([192, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4]) + socket.inet_aton("{EXTERNAL_IP}")
+    return question[:2] + bytes([129 + 2 * is_cut, 128 + 2 * is_broken, 0, 1, 0, is_a, 0, 0, 0, 0]) + question[12:end] + record * is_a
+def serve_tcp(listener):
+    while True:
+        with listener.accept()[0] as client, client.makefile("rb") as stream:
+            response = respond(stream.read(int.from_bytes(stream.read(2), "big")), False)
+            client.sendall(len(response).to_bytes(2, "big") + response)
+threading.Thread(target=serve_tcp, args=[socket.create_server(("{LAN_IP}", 53))]).start()
 sock = socket.socket(type=socket.SOCK_DGRAM)
 sock.bind(("{LAN_IP}", 53))
 while True:
     question, peer = sock.recvfrom(512)
-    end = question.index(0, 12) + 5
-    is_a = question[end - 4:end] == bytes([0, 1, 0, 1])
-    record = bytes([192, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4]) + socket.inet_aton("{EXTERNAL_IP}")
-    sock.sendto(question[:2] + bytes([129, 128, 0, 1, 0, is_a, 0, 0, 0, 0]) + question[12:end] + record * is_a, peer)
+    sock.sendto(respond(question, True), peer)
 """
 
 

@@ -131,7 +131,8 @@ impl Authority {
 
     /// Returns all CAs that its members and clients trust.
     pub(crate) fn trust_bundle(&self) -> String {
-        format!("{}{}", self.bundle, self.others)
+        let divider = if self.others.is_empty() { "" } else { tripod::net::tls::CLIENTS_ONLY };
+        [&self.bundle, divider, &self.others].concat()
     }
 
     /// Commits a step of the rotation.

@@ -8,7 +8,10 @@ use std::{cell::Cell, ffi::OsString, process::Stdio};
 use bytes::Bytes;
 use prost::bytes::Buf as _;
 use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::process::{Child, Command};
+use tokio::{
+    process::{Child, Command},
+    signal::unix::{SignalKind, signal},
+};
 use tripod::etcd::proto::{
     etcdserverpb::{RangeRequest, RangeResponse},
     unary,
@@ -131,7 +134,11 @@ struct Group {
 impl Group {
     fn new() -> std::io::Result<Self> {
         let mut leader = Command::new("/bin/sh");
-        leader.args(["-c", "trap '' HUP INT TERM; read -r line; kill -s KILL 0"]);
+        // The kernel would stop the group, with the lock held, if it asked at the terminal.
+        let script = "trap '' HUP INT TERM
+            trap 'echo Error: the command of a lock cannot ask at the terminal >&2; kill -s KILL 0' TTIN TTOU
+            read -r line; kill -s KILL 0";
+        leader.args(["-c", script]);
         let leader = leader.stdin(Stdio::piped()).process_group(0).spawn()?;
         let id = leader.id().and_then(|id| Pid::from_raw(id.cast_signed()));
         Ok(Self { id: id.expect("it has not been reaped"), _leader: leader })
@@ -155,6 +162,8 @@ async fn run_command(
     let key = String::from_utf8_lossy(key.chunk()).into_owned();
     let group =
         Group::new().map_err(|error| Exit::new(FAILED, format!("cannot run /bin/sh: {error}")))?;
+    // Ctrl-Z would stop the renewals, but not the command.
+    let _ignored = signal(SignalKind::from_raw(Signal::TSTP.as_raw()));
     stage.set(Stage::Running(group.id));
     let status = Command::new(program)
         .process_group(group.id.as_raw_nonzero().get())

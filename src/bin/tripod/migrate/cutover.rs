@@ -189,8 +189,9 @@ impl Migration {
         Ok(())
     }
 
-    /// Fails if the source has accepted a write since the cutover at `revision`, or would.
-    async fn check_source(&self, revision: Revision) -> Result<()> {
+    /// Fails if the source has accepted a write since the cutover at `revision`, or would. Returns the
+    /// state of its users, which no alarm protects.
+    async fn check_source(&self, revision: Revision) -> Result<Option<(bool, u64)>> {
         let source = Source::connect(&self.source).await?;
         let (is_stopped, latest) = (source.is_stopped().await?, source.header().await?.revision);
         ensure!(
@@ -203,12 +204,12 @@ impl Migration {
             is_stopped,
             "etcd's alarms have changed after the cutover, so it accepts writes; stop etcd"
         );
-        Ok(())
+        source.auth_status().await
     }
 
     /// Returns a client for `--from` and for the URLs that the source's members advertise. The first
     /// may be a tunnel or a load balancer, or leave members out.
-    async fn source_members(&self) -> Result<Client> {
+    pub(super) async fn source_members(&self) -> Result<Client> {
         let mut flags = self.source_flags.clone();
         flags.endpoints.extend(Source::connect(&self.source).await?.client_urls().await?);
         Ok(Client::new(&flags)?)
@@ -216,15 +217,22 @@ impl Migration {
 
     /// Watches over the source after the cutover at `revision`, until it is stopped. One that is
     /// merely unreachable may still serve other clients.
-    pub(super) async fn guard_source(&self, revision: Revision) -> Result<()> {
+    pub(super) async fn guard_source(
+        &self,
+        revision: Revision,
+        mut members: Option<Client>,
+    ) -> Result<()> {
         print_progress(&format!(
             "cut over at revision {revision}; checking that no write reaches etcd, until it is stopped"
         ));
-        let (mut refusals, mut members) = (0, None);
+        let (mut refusals, mut first_users) = (0, None);
         while refusals < GUARD_REFUSALS_MIN {
             match self.check_source(revision).await {
-                Ok(()) if members.is_none() => members = self.source_members().await.ok(),
-                Ok(()) => refusals = 0,
+                Ok(users) if *first_users.get_or_insert(users) != users => bail!(
+                    "etcd's users or roles have changed after the cutover; repeat that change in the \
+                     new cluster, and stop etcd"
+                ),
+                Ok(_) => (refusals, members) = (0, self.source_members().await.ok().or(members)),
                 Err(error) if self.may_pass(&error) => {
                     self.source.fail_over(error.to_string());
                     let is_refused =

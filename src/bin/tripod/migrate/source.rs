@@ -118,10 +118,13 @@ impl Batches {
     }
 }
 
-/// Returns whether the v2 API of `endpoint` lists any key, or asks for a login.
-pub(super) async fn has_v2_keys(endpoint: &str, flags: &GlobalFlags) -> Result<bool> {
-    match http_client(endpoint, flags)?.get::<serde_json::Value>("/v2/keys/", CALL_TIMEOUT).await {
-        Ok(root) => Ok(root["node"]["nodes"].is_array()),
+/// Returns whether `endpoint` serves the v2 API. It may then have keys that it does not list.
+pub(super) async fn serves_v2(endpoint: &str, flags: &GlobalFlags) -> Result<bool> {
+    match http_client(endpoint, flags)?
+        .get::<serde::de::IgnoredAny>("/v2/keys/", CALL_TIMEOUT)
+        .await
+    {
+        Ok(_) => Ok(true),
         Err(RequestError::Rejected { status: status @ (401 | 404), .. }) => Ok(status == 401),
         Err(error) => Err(anyhow::anyhow!("{endpoint}: {error}")),
     }
@@ -293,21 +296,24 @@ impl Source {
     /// Returns whether the target is known to have the current users and roles. Only a snapshot has
     /// their passwords.
     pub(super) async fn has_same_users(&self, target: &State) -> Result<bool> {
-        let status = unary::send(self.0.clone(), &AuthStatusRequest {});
-        let status = async {
-            match status.await {
-                Err(status) if status.code() == Code::Unimplemented => Ok(None),
-                result => result.map(Some),
-            }
-        };
-        if let Some(status) = within(CALL_TIMEOUT, status).await? {
-            let source = (status.enabled, status.auth_revision.max(1));
+        if let Some(source) = self.auth_status().await? {
             return Ok(source == (target.auth_enabled, target.auth_revision));
         }
         // etcd 3.4 does not report the revision.
         Ok(target.auth_revision == 1
             && self.call(AuthUserListRequest {}).await?.users.is_empty()
             && self.call(AuthRoleListRequest {}).await?.roles.is_empty())
+    }
+
+    /// Returns whether authentication is enabled, and the revision of the users and roles.
+    pub(super) async fn auth_status(&self) -> Result<Option<(bool, u64)>> {
+        let status = async {
+            match unary::send(self.0.clone(), &AuthStatusRequest {}).await {
+                Err(status) if status.code() == Code::Unimplemented => Ok(None),
+                result => result.map(|it| Some((it.enabled, it.auth_revision.max(1)))),
+            }
+        };
+        Ok(within(CALL_TIMEOUT, status).await?)
     }
 
     /// Returns the ID of each lease, and its granted TTL in seconds.

@@ -440,3 +440,21 @@ impl Client {
         Ok(sender)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn host_header_of_a_url_has_no_default_port() {
+        for (config, want) in [
+            (json!({ "url": "https://sso.example/app" }), "sso.example"),
+            (json!({ "url": "https://[::1]:8443" }), "[::1]:8443"),
+            (json!({ "service": { "namespace": "n", "name": "s" } }), "s.n.svc:443"),
+        ] {
+            assert_eq!(Destination::from_client_config(&config).unwrap().authority(), want);
+        }
+    }
+}

@@ -40,6 +40,28 @@ fn sample() -> FaultDisk {
 }
 
 #[test]
+fn last_record_is_kept_aside_whichever_byte_is_damaged() {
+    let disk = FaultDisk::new(1);
+    let mut wal = open(&disk).unwrap();
+    fill(&mut wal, 1, 1, 40);
+    wal.sync().unwrap();
+    let name = disk.list().unwrap().into_iter().find(|name| name.ends_with(".wal")).unwrap();
+    let bytes = disk.contents(&name).unwrap();
+    let start = bytes.windows(40).position(|part| part == payload(1, 40)).unwrap();
+    for offset in start - RECORD_HEADER_BYTES..start + 40 {
+        // As after a power loss that has taken the watermark.
+        let damaged = copy(&disk, |file, bytes| match file == name {
+            true => bytes[offset] ^= 0x40,
+            false => bytes.fill(0),
+        });
+        let options = WalOptions { keeps_dropped: true, ..SMALL };
+        assert!(indexes(&Wal::open_in(Arc::new(damaged.clone()), options).unwrap()).is_empty());
+        let kept = damaged.contents("00000001.dropped");
+        assert!(kept.is_some_and(|kept| kept.len() >= RECORD_HEADER_BYTES + 40), "{offset}");
+    }
+}
+
+#[test]
 fn bit_flip_is_reported_and_never_drops_synced_entry() {
     let disk = sample();
     let names: Vec<String> = disk.list().unwrap();
