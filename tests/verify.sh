@@ -6,7 +6,7 @@
 #   tests/verify.sh all
 #
 # TRIPOD_TEST_SEED reproduces a randomized test, and TRIPOD_LIMITS=full runs the scale tests and the
-# extreme-value test at full size.
+# extreme-value test at full size. With FAIL_FAST set, a longer tier ends at its first failure.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export PATH="$PWD/target/tools/deny/bin:$PWD/target/tools/nextest/bin:$PATH"
@@ -60,7 +60,7 @@ lint() {
 optimized() {
   local -x RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/rustc-for-tests.sh
   step cargo build "${workspace[@]}" --profile checked --examples "$@"
-  step cargo nextest run "${workspace[@]}" --cargo-profile checked "$@"
+  step cargo nextest run "${workspace[@]}" --cargo-profile checked ${FAIL_FAST:+--max-fail=1:immediate} "$@"
 }
 
 simulate() {

@@ -8,12 +8,6 @@ use tripod_test_support::{binary::repository, process::run};
 
 use crate::source_lints::{expect_none, sources};
 
-/// The files with `#[ignore]` tests, and the page with the command that runs them by hand.
-const MANUAL: [(&str, &str); 2] = [
-    ("tests/system/amplification/", "docs/multi-tenancy.md"),
-    ("tests/compat/differential.rs", "tests/compat/differential/README.md"),
-];
-
 fn read(path: &str) -> Result<String> {
     fs::read_to_string(repository().join(path)).with_context(|| path.to_owned())
 }
@@ -45,15 +39,11 @@ fn every_test_target_is_in_a_tier() -> Result<()> {
 }
 
 #[test]
-fn ignored_tests_have_a_documented_command() -> Result<()> {
+fn no_test_is_ignored() -> Result<()> {
     let mut findings = Vec::new();
     for source in sources(&["src", "raft", "storage", "tests"])? {
-        let page = MANUAL.iter().find(|(files, _)| source.path.starts_with(files));
-        let is_documented = page.map_or(Ok(false), |(_, page)| {
-            Ok::<_, anyhow::Error>(read(page)?.contains("-ignored"))
-        })?;
         let text = read(&source.path)?;
-        if !is_documented && text.lines().any(|line| line.trim_start().starts_with("#[ignore")) {
+        if text.lines().any(|line| line.trim_start().starts_with("#[ignore")) {
             findings.push(source.path);
         }
     }

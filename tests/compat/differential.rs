@@ -70,7 +70,6 @@ fn run_cases(file: &'static str) -> Result<()> {
 }
 
 #[test]
-#[ignore = "waits for fixed times, so it needs an idle machine"]
 fn etcdctl_sessions_match_etcd() -> Result<()> {
     let mut pair = Pair::start(Options::candidate(1)?)?;
     pair.reset()?;

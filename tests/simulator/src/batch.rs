@@ -68,6 +68,7 @@ pub(crate) fn main(arguments: &[String]) -> ExitCode {
                     .chain([crate::latent::DELETED, "status checks under faults"])
                     .collect(),
                 false if are_in(director::REPAIR_SEEDS) => crate::self_repair::EFFECTS.into(),
+                false if are_in(director::FOUNDING_SEEDS) => vec![crate::self_repair::EFFECTS[6]],
                 false if are_in(director::PROMOTION_SEEDS) => crate::interrupted::EFFECTS.into(),
                 false => {
                     faults::effects(are_in(director::STORMS), are_in(director::PLANNED)).collect()

@@ -56,6 +56,8 @@ pub(crate) const STATUS_SEEDS: std::ops::Range<u64> = LINK_SEEDS.end..1_012_000_
 pub(crate) const REPAIR_SEEDS: std::ops::Range<u64> = STATUS_SEEDS.end..1_013_000_000;
 /// The seeds that run only [interrupted] promotions and failbacks, the repair, and phase 5.
 pub(crate) const PROMOTION_SEEDS: std::ops::Range<u64> = REPAIR_SEEDS.end..1_014_000_000;
+/// The seeds without a manifest in which a majority starts without its disks, followed by phase 5.
+pub(crate) const FOUNDING_SEEDS: std::ops::Range<u64> = PROMOTION_SEEDS.end..1_015_000_000;
 pub(crate) const POOR_LINKS: [Kind; 4] = [Kind::Delay, Kind::Loss, Kind::Resets, Kind::Narrow];
 /// Faults that take members away for a while.
 pub(crate) const OUTAGES: [Kind; 3] = [Kind::Partition, Kind::Pause, Kind::PowerCut];
@@ -76,6 +78,9 @@ pub(crate) fn run(seed: u64, variant: u16, logs: bool) -> ExitCode {
             drawn = draw();
         }
         (drawn.status_checks, drawn.workload.clients) = (30, 2);
+    }
+    while FOUNDING_SEEDS.contains(&seed) && (drawn.is_managed || drawn.members < 3) {
+        drawn = draw();
     }
     world::create(seed, logs, drawn);
     world::catch_panics();
@@ -144,6 +149,11 @@ async fn direct(seed: u64, mut random: Random) {
     }
     if REPAIR_SEEDS.contains(&seed) {
         Box::pin(self_repair::run(&mut lasting)).await;
+        return finish(&mut operator).await;
+    }
+    if FOUNDING_SEEDS.contains(&seed) {
+        operator::repair(&mut operator).await;
+        Box::pin(self_repair::unmount_majority(&mut lasting)).await;
         return finish(&mut operator).await;
     }
     if PROMOTION_SEEDS.contains(&seed) {

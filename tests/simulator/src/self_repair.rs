@@ -244,7 +244,7 @@ async fn forget_writes(random: &mut Random) {
 }
 
 /// All members but one start without their disks, which return later. That one fails before or after.
-async fn unmount_majority(random: &mut Random) {
+pub(crate) async fn unmount_majority(random: &mut Random) {
     let (intact, mut faults) = (1 << pick(member::wanted(), random), Faults::default());
     let others = member::wanted() & !intact;
     os::sleep(COPY_AGE).await;

@@ -134,6 +134,7 @@ regressions! {
     apply_may_restart_a_member_that_lags = 1_005_780_057,
     lost_log_is_recovered_although_the_store_knows_no_peers = 1_005_770_287,
     lagging_remote_site_does_not_delay_the_link_test_of_the_quorum = 1_010_700_027,
+    wiped_majority_without_a_manifest_founds_no_cluster = 1_014_000_000,
     primary_site_starts_after_an_interrupted_failback = 1_013_000_018,
     member_that_stops_slowly_after_a_disk_error_is_restarted = 218,
     one_failed_read_of_the_scrub_raises_no_alarm = 1_000_700_152,

@@ -103,7 +103,6 @@ async fn start_with_small_store() -> Result<Search> {
 /// Each namespace gets a share of what the others have left, which it spends on the largest object
 /// that is still accepted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "part of the full run"]
 async fn tenant_with_many_namespaces_leaves_room() -> Result<()> {
     if !namespaces::enter()? {
         return Ok(());

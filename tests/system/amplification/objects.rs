@@ -314,7 +314,6 @@ async fn no_object_takes_a_member_or_agent_over_the_limit() -> Result<()> {
 
 /// A cache may keep the decoded form of every object that is not very large.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "part of the full run; CI has `extreme_values::long_lists`"]
 async fn objects_together_do_not_take_a_member_over_the_limit() -> Result<()> {
     if !namespaces::enter()? {
         return Ok(());
@@ -342,7 +341,6 @@ async fn objects_together_do_not_take_a_member_over_the_limit() -> Result<()> {
 
 /// What the agent reads for one pod is limited, but a tenant has many.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "reads gigabytes; part of the full run"]
 async fn pods_together_do_not_take_an_agent_over_the_limit() -> Result<()> {
     const PODS: usize = 40;
     if !namespaces::enter()? {

@@ -403,13 +403,12 @@ async fn search(attacks: Vec<Attack>, check: fn() -> Result<()>) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes up to 40 minutes; part of the full run"]
 async fn no_product_takes_an_agent_over_the_limit() -> Result<()> {
     if !namespaces::enter()? {
         return Ok(());
     }
     let attacks = [pod_attacks(), network_attacks()?, rule_attacks(), controller_attacks()];
-    let attacks = sample(attacks.into_iter().flatten().collect(), usize::MAX, |it| it.name);
+    let attacks = sample(attacks.into_iter().flatten().collect(), 1, |it| it.name);
     search(attacks, || Ok(())).await
 }
 

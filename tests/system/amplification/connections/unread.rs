@@ -183,7 +183,6 @@ async fn fill(fixture: &Fixture) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes a quarter of an hour; part of the full run"]
 async fn no_unread_response_takes_a_member_over_the_limit() -> Result<()> {
     if !namespaces::enter()? {
         return Ok(());
@@ -200,7 +199,7 @@ async fn no_unread_response_takes_a_member_over_the_limit() -> Result<()> {
         form.len()
     );
     write(&search.fixture, &[request.into()], b"HTTP/1.1 201").await?;
-    for Attack { name, .. } in sample(generate(0), usize::MAX, |it| &it.name) {
+    for Attack { name, .. } in sample(generate(0), 1, |it| &it.name) {
         // The member may still be busy with the last attack.
         let prepare = || async {
             search.make_room().await?;

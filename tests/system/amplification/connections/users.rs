@@ -231,7 +231,7 @@ fn generate(kind: &str, token: &str, forged: &str) -> Vec<Attack> {
 
 /// Runs `attacks`. The innocent client logs in before each, since logins share one queue.
 async fn run(search: &mut Search, certificates: &Certificates, attacks: Vec<Attack>) -> Result<()> {
-    for attack in sample(attacks, usize::MAX, |it| &it.name) {
+    for attack in sample(attacks, 1, |it| &it.name) {
         search.log_in().await?;
         let value = vec![0; LARGE_BYTES].into();
         let put = pb::PutRequest { key: "k".into(), value, ..Default::default() };
@@ -247,7 +247,6 @@ async fn run(search: &mut Search, certificates: &Certificates, attacks: Vec<Atta
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes half an hour; part of the full run"]
 async fn no_user_of_the_store_takes_a_member_over_the_limit() -> Result<()> {
     if !namespaces::enter()? {
         return Ok(());
