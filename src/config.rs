@@ -17,6 +17,7 @@ mod authentication;
 mod backup;
 mod center_member;
 mod cluster;
+mod comma_list;
 mod compaction;
 #[cfg(feature = "dns-discovery")]
 #[doc(hidden)]
@@ -581,24 +582,5 @@ impl Config {
     /// Returns [`ConfigError::AuthToken`] if the value is invalid.
     pub fn auth_token(&self) -> Result<AuthToken, ConfigError> {
         self.auth_token.parse().map_err(ConfigError::AuthToken)
-    }
-}
-
-/// Serde adapter for lists that etcd's file stores as comma-separated strings.
-mod comma_list {
-    use serde::{Deserialize, Deserializer, Serializer};
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Vec<String>, D::Error> {
-        let text = String::deserialize(deserializer)?;
-        Ok(text.split(',').map(str::trim).filter(|s| !s.is_empty()).map(str::to_owned).collect())
-    }
-
-    pub(super) fn serialize<S: Serializer>(
-        items: &[String],
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&items.join(","))
     }
 }

@@ -302,6 +302,7 @@ impl Run<'_> {
             [format!("--initial-cluster=m0={url}"), format!("--initial-advertise-peer-urls={url}")];
         let flags = [
             "--name=m0".as_ref(),
+            "--bump-revision=0".as_ref(),
             flags[0].as_ref(),
             flags[1].as_ref(),
             "--data-dir".as_ref(),

@@ -209,7 +209,7 @@ async fn member_without_a_quorum_says_so_and_can_be_restarted() {
         builder.cluster(url.parse().unwrap(), members).start().await.unwrap()
     };
     let first = start("a", &a).await;
-    assert_eq!(first.state(), State::WaitingForQuorum);
+    assert!(matches!(first.state(), State::WaitingToJoin { reason } if reason.contains("(b: ")));
     let error = first.wait_ready(Duration::from_millis(10)).await.unwrap_err();
     assert_eq!(error.kind(), MemberErrorKind::NotReady);
     let error = first.client().get("k").await.unwrap_err();
@@ -221,6 +221,10 @@ async fn member_without_a_quorum_says_so_and_can_be_restarted() {
     first.wait_ready(TIMEOUT).await.unwrap();
     client.set("k", "v").await.unwrap();
     second.shutdown().await.unwrap();
+    first.shutdown().await.unwrap();
+
+    let first = start("a", &a).await;
+    assert_eq!(first.state(), State::WaitingForQuorum);
     first.shutdown().await.unwrap();
 }
 

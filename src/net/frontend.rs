@@ -39,7 +39,7 @@ use std::{
 use admission::Admission;
 pub(crate) use admission::connections_max;
 use futures::future::LocalBoxFuture;
-pub(crate) use listener::{canonical, listen};
+pub(crate) use listener::listen;
 pub use socket::{Address, TcpOrUnix};
 use tokio::{
     runtime::Builder,

@@ -187,6 +187,7 @@ async fn metrics_listener_serves_without_quorum() -> Result<()> {
     let flag = format!("--listen-metrics-urls=http://127.0.0.1:{}", port.number);
     let mut cluster = Cluster::prepare(Options::candidate(3)?)?;
     cluster.members[0].add_flag(flag);
+    cluster.members[0].add_flag("--allow-partial-bootstrap");
     cluster.members[0].start()?;
     let mut http = Http::new(port.number);
     wait::eventually("metrics URL responds", TIMEOUT, || async {

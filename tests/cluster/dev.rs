@@ -234,8 +234,8 @@ fn start_that_cannot_finish_says_what_each_member_waits_for() -> Result<()> {
     let reported = eventually_blocking("the report", TIMEOUT, || {
         let text = fs::read_to_string(&errors)?;
         for part in [
-            "tripod1 is waiting for a quorum",
-            &format!("https://127.0.0.1:{}: Connection refused", BASE_PORT + 20_001),
+            "tripod1 is waiting to join its cluster",
+            "tripod3: Connection refused",
             "tripod3 is waiting for its data directory",
         ] {
             ensure!(text.contains(part), "{text}");

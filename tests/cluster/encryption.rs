@@ -158,7 +158,10 @@ impl Lab {
 async fn new_cluster_stores_no_plaintext_and_does_not_wait_for_an_absent_member() -> Result<()> {
     let mut lab = Lab::new(3)?;
     lab.add_key_flag();
-    lab.cluster.members[..2].iter_mut().try_for_each(|member| member.start())?;
+    for member in &mut lab.cluster.members[..2] {
+        member.add_flag("--allow-partial-bootstrap");
+        member.start()?;
+    }
     let kube = lab.create_first_secret().await?;
     lab.cluster.start_stopped().await?;
     check_secret(&kube, lab.api(2), "first").await?;
@@ -188,7 +191,9 @@ fn ca_key_forms(lab: &Lab) -> Result<[Vec<u8>; 2]> {
 #[tokio::test]
 async fn existing_cluster_is_encrypted_and_its_plaintext_can_be_removed() -> Result<()> {
     let mut lab = Lab::new(1)?;
+    lab.cluster.members[0].add_flag("--encryption=false");
     lab.cluster.start_stopped().await?;
+    lab.cluster.members[0].remove_flag("--encryption=false");
     let kube = lab.create_first_secret().await?;
     lab.log_in()?;
     let (data_dir, snapshot) =

@@ -287,6 +287,8 @@ async fn learner_serves_api_and_forwards_writes() -> Result<()> {
     let port = Port::claim()?;
     let listen = format!("--orchestrator-listen=127.0.0.1:{}", port.number);
     cluster.members[new_member].add_flag(listen);
+    let keys = cluster.members[0].data_dir.join("encryption.keys");
+    cluster.members[new_member].add_flag(format!("--encryption-key-file={}", keys.display()));
     cluster.members[new_member].start()?;
     wait::eventually("the learner's API", START_TIMEOUT, || async {
         kube.call(port.number, "GET", CONFIG_MAPS, &Value::Null).await

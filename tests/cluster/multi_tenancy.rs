@@ -266,7 +266,7 @@ async fn tenant_stays_within_its_namespace() -> Result<()> {
 
 #[tokio::test]
 async fn unsafe_pods_are_rejected_or_audited() -> Result<()> {
-    let fixture = Fixture::start(&[]).await?;
+    let fixture = Fixture::start(&["--pod-security-level=privileged"]).await?;
     fixture.add_tenant("a", "admin").await?;
     let labels =
         json!({ "metadata": { "labels": { "pod-security.kubernetes.io/audit": "baseline" } } });

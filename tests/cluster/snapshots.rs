@@ -59,8 +59,7 @@ async fn restored_cluster_rejects_unrestored_member() -> Result<()> {
     ensure!(status.leader != 0);
     let unrestored_client = cluster.members[2].client();
     wait::eventually("cluster mismatch is logged", START_TIMEOUT, || async {
-        let log = cluster.members[2].log() + &cluster.members[0].log();
-        ensure!(log.contains("WrongCluster"), "not yet");
+        ensure!(cluster.members[2].log().contains("it belongs to another cluster"), "not yet");
         Ok(())
     })
     .await?;
@@ -161,7 +160,7 @@ async fn invalid_restore_fails_with_advice() -> Result<()> {
         ("bare", &[], "--skip-hash-check"),
         ("text", &["--skip-hash-check"], "snapshot save"),
         ("absent", &[], "cannot open"),
-        ("saved.db", &["--mark-compacted"], "--bump-revision"),
+        ("saved.db", &["--bump-revision=0", "--mark-compacted"], "--bump-revision"),
         ("saved.db", &["--bump-revision=5"], "--mark-compacted"),
         ("saved.db", &["--name=other"], "initial cluster"),
     ];

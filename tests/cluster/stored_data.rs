@@ -208,7 +208,10 @@ impl Fixture {
                 let (status, answer) = member.ask(path, body, login.as_ref()).await?;
                 let at = format!("check {index} ({path}) ");
                 ensure!(status == check.status, "{at}at {}: {status} {answer}", member.store);
-                compare(&at, &check.answer, &answer, ignore, &mut differences);
+                // The development cluster encrypts its Secrets, which writes them again.
+                let version = (answer["kind"] == "Secret").then(|| "resourceVersion".to_owned());
+                let ignore = Vec::from_iter(ignore.iter().cloned().chain(version));
+                compare(&at, &check.answer, &answer, &ignore, &mut differences);
             }
         }
         let (count, first) = (differences.len(), &differences[..differences.len().min(20)]);

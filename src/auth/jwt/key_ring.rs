@@ -206,11 +206,7 @@ impl Files {
             path: path.display().to_string(),
             source,
         };
-        let read = |path: &Path| {
-            fs::read(path)
-                .map(|it| crate::text::pem(&it).into_bytes())
-                .map_err(|source| error(path, source))
-        };
+        let read = |path: &Path| fs::read(path).map_err(|source| error(path, source));
         let optional = |path: &str| (!path.is_empty()).then(|| read(Path::new(path))).transpose();
         let (private, public) = (optional(&options.priv_key)?, optional(&options.pub_key)?);
         let (dir, mut trusted) = (Path::new(&options.trusted_keys), Vec::new());

@@ -70,7 +70,7 @@ fn bind_unix(path: &Path, count: usize) -> io::Result<BoundListeners> {
 }
 
 /// Binds a non-blocking listener. `shared` sets `SO_REUSEPORT`. As in etcd, `0.0.0.0` includes IPv6 if
-/// the host has it, so pass the addresses of peers through [`canonical`].
+/// the host has it, so pass the addresses of peers through [`canonical`](crate::net::stream::canonical).
 ///
 /// # Errors
 /// Returns the underlying I/O error.
@@ -92,11 +92,6 @@ pub(crate) fn listen(address: SocketAddr, shared: bool) -> io::Result<TcpListene
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     Ok(socket.into())
-}
-
-/// Returns an IPv4 address as such, also if a listener for both families has reported it.
-pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
-    SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
 /// Returns a suggested fix for a bind error.

@@ -309,7 +309,7 @@ mod tests {
         let cases: [(&[&str], bool, bool, Want); 9] = [
             (&["a"], false, false, Ok((b"a", b""))),
             (&["a", "c"], false, false, Ok((b"a", b"c"))),
-            (&["a", "c", "x"], false, false, Ok((b"a", b"c"))),
+            (&["a", "c", "x"], false, false, Err("get command needs one argument")),
             (&["a"], true, false, Ok((b"a", b"b"))),
             (&[""], true, false, Ok((b"\0", b"\0"))),
             (&["a"], false, true, Ok((b"a", b"\0"))),

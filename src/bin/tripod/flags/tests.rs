@@ -188,7 +188,7 @@ fn config_file_overrides_flags_and_environment() {
 fn rejects_invalid_config_files() {
     let cases = [
         ("nmae: x", "unknown setting \"nmae\"", "(did you mean name?)"),
-        ("heartbeat-interval: soon", "heartbeat-interval:", "expected u64"),
+        ("heartbeat-interval: soon", "line 1: heartbeat-interval:", "write a number and a unit"),
         ("sim-nodes: 1\norchestrator: {sim-nodes: 2}", "orchestrator.sim-nodes", "set twice"),
         ("peer-transport-security: {cert: x}", "peer-transport-security:", "unknown field `cert`"),
         ("election-timeout: 200", "--election-timeout[200ms]", ""),
@@ -220,12 +220,16 @@ fn rejects_invalid_command_lines() {
         (&["extra"], "'extra' is not a valid flag"),
         (
             &["--heartbeat-interval=abc"],
-            "invalid value \"abc\" for flag -heartbeat-interval: parse error",
+            "invalid value \"abc\" for flag -heartbeat-interval: invalid duration \"abc\": \
+             write a number and a unit, such as 500ms, \
+             90s, 1h30m or 30d",
         ),
         (&["--pre-vote=maybe"], "invalid boolean value \"maybe\" for -pre-vote: parse error"),
         (
             &["--grpc-keepalive-timeout=5"],
-            "invalid value \"5\" for flag -grpc-keepalive-timeout: parse error",
+            "invalid value \"5\" for flag -grpc-keepalive-timeout: invalid duration \"5\": \
+             write a number and a unit, such as 500ms, \
+             90s, 1h30m or 30d",
         ),
         (
             &["--listen-client-urls=foo"],
@@ -319,7 +323,7 @@ fn rejects_invalid_command_lines() {
         assert_eq!(parse_with(args, &[]).unwrap_err(), *want, "{args:?}");
     }
     let error = parse_with(&[], &[("ETCD_HEARTBEAT_INTERVAL", "abc")]).unwrap_err();
-    assert_eq!(error, "invalid value \"abc\" for ETCD_HEARTBEAT_INTERVAL: parse error");
+    assert!(error.starts_with("invalid value \"abc\" for ETCD_HEARTBEAT_INTERVAL: "), "{error}");
 }
 
 #[test]

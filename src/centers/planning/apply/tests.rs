@@ -24,7 +24,7 @@ fn running(text: &str) -> Vec<Machine> {
         peer_urls: vec![deploy::url(&manifest, member, deploy::PEER_PORT)],
     });
     let raft = RaftReport {
-        store_bytes: Some(5_000),
+        store_bytes: Some(5_000_000),
         quota_bytes: 2 << 30,
         leader: Some(1),
         members: entries.collect(),
@@ -221,7 +221,7 @@ fn refuses_what_would_harm_the_cluster() {
         (THREE, THREE.replace("shop", "bank"), "of cluster \"shop\""),
         (THREE, THREE.to_owned() + "tls: false", "'tls' cannot be changed"),
         (&one, one.replace("81.1", "81.7"), "m1 is the only voter"),
-        (THREE, THREE.to_owned() + "quota-backend-bytes: 2048", "would stop all writes"),
+        (THREE, THREE.to_owned() + "quota-backend-bytes: 2MiB", "would stop all writes"),
         (EXAMPLE, swapped, "switchover"),
         (&one, two_sites, "main is the primary site; keep that name"),
     ] {
