@@ -117,7 +117,11 @@ pub(crate) fn is_secret_key(key: &[u8]) -> bool {
 }
 
 fn is_hidden(key: &[u8], range_end: &[u8], hidden: &[&str]) -> bool {
-    hidden.iter().any(|prefix| overlaps(key, range_end, prefix.as_bytes()))
+    // `tripod encryption status` reads these key IDs.
+    let public = crate::encryption::records::PREFIX.as_bytes();
+    let is_public =
+        key.starts_with(public) && range_end != [0] && *range_end <= *prefix_end(public);
+    !is_public && hidden.iter().any(|prefix| overlaps(key, range_end, prefix.as_bytes()))
 }
 
 /// Returns the requests that count the secrets in `range`. There are none if it starts at a secret:

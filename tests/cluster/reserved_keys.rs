@@ -72,6 +72,9 @@ async fn defaults_keep_objects_from_anonymous_clients_and_secrets_from_the_disk(
     client.put("mine", "1").await?;
     ensure_denied(client.get("/registry/namespaces/default").await, "reading a namespace")?;
     ensure!(watch(&client, PODS, "/registry/pods0").await?.canceled, "pods can be watched");
+    let key_ids = tripod::encryption::records::WRITE_KEY;
+    ensure!(client.get(key_ids).await?.count == 1);
+    ensure_denied(client.kv().range(range(key_ids, "\0")).await, "reading on from there")?;
     ensure!(files_with(&plaintext(), &member.data_dir.join("member"))?.is_empty());
 
     let dir = tempfile::tempdir()?;

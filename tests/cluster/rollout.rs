@@ -45,7 +45,8 @@ struct Fixture {
 
 impl Fixture {
     async fn start() -> Result<Self> {
-        let mut cluster = Cluster::prepare(Options::candidate(3)?.flag("--sim-nodes=10"))?;
+        let options = Options::candidate(3)?.flag("--sim-nodes=10");
+        let mut cluster = Cluster::prepare(options.flag("--allow-anonymous-admin"))?;
         let mut ports = Vec::new();
         for member in &mut cluster.members {
             let port = Port::claim()?;
