@@ -8,3 +8,8 @@ pub mod peer;
 pub(crate) mod stream;
 pub mod tls;
 pub mod transport;
+
+/// Returns an IPv4 address as such, also if a listener for both families has reported it.
+fn canonical(address: std::net::SocketAddr) -> std::net::SocketAddr {
+    std::net::SocketAddr::new(address.ip().to_canonical(), address.port())
+}

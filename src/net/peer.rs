@@ -354,7 +354,7 @@ async fn accept(
     loop {
         match listener.accept().await {
             Ok((stream, address)) => {
-                let address = super::stream::canonical(address);
+                let address = super::canonical(address);
                 if let Err(error) = configure_socket(&stream, timeouts) {
                     tracing::debug!(%address, %error, "failed to configure peer connection");
                     continue;

@@ -71,8 +71,3 @@ impl AsyncWrite for Stream {
         }
     }
 }
-
-/// Returns an IPv4 address as such, also if a listener for both families has reported it.
-pub(crate) fn canonical(address: std::net::SocketAddr) -> std::net::SocketAddr {
-    std::net::SocketAddr::new(address.ip().to_canonical(), address.port())
-}

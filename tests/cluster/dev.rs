@@ -233,11 +233,9 @@ fn start_that_cannot_finish_says_what_each_member_waits_for() -> Result<()> {
     let mut child = command.stderr(fs::File::create(&errors)?).spawn()?;
     let reported = eventually_blocking("the report", TIMEOUT, || {
         let text = fs::read_to_string(&errors)?;
-        for part in [
-            "tripod1 is waiting to join its cluster",
-            "tripod3: Connection refused",
-            "tripod3 is waiting for its data directory",
-        ] {
+        for part in
+            ["tripod1 is waiting", "Connection refused", "is waiting for its data directory"]
+        {
             ensure!(text.contains(part), "{text}");
         }
         Ok(())

@@ -70,7 +70,7 @@ fn bind_unix(path: &Path, count: usize) -> io::Result<BoundListeners> {
 }
 
 /// Binds a non-blocking listener. `shared` sets `SO_REUSEPORT`. As in etcd, `0.0.0.0` includes IPv6 if
-/// the host has it, so pass the addresses of peers through [`canonical`](crate::net::stream::canonical).
+/// the host has it, so pass the addresses of peers through [`canonical`](crate::net::canonical).
 ///
 /// # Errors
 /// Returns the underlying I/O error.

@@ -67,7 +67,7 @@ impl AsyncListener {
         match self {
             Self::Tcp(listener) => {
                 let (stream, remote) = listener.accept().await?;
-                Ok((TcpOrUnix::Tcp(stream), Some(crate::net::stream::canonical(remote))))
+                Ok((TcpOrUnix::Tcp(stream), Some(crate::net::canonical(remote))))
             }
             Self::Unix(listener) => Ok((TcpOrUnix::Unix(listener.accept().await?.0), None)),
         }

@@ -156,7 +156,7 @@ impl Acceptor {
     /// Returns a [`HandshakeError`] and closes the connection.
     pub async fn accept(&self, socket: TcpStream) -> Result<Handshake, HandshakeError> {
         let mut slot = self.half_open.acquire();
-        let remote = socket.peer_addr().ok().map(crate::net::stream::canonical);
+        let remote = socket.peer_addr().ok().map(crate::net::canonical);
         let handshake = tokio::time::timeout(self.timeout, self.handshake(socket));
         let outcome = tokio::select! {
             biased;

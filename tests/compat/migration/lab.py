@@ -116,8 +116,8 @@ class Client:
         if self.user and "auth/authenticate" != path and any(text in response.get("error", "") for text in ("token", "user name", "auth store")):
             self.login()
             response = json.load(self.open(path, body))
-        if "error" in response:
-            raise ValueError(response["error"])
+        if "error" in response or "code" in response:
+            raise ValueError(response.get("error") or response["message"])
         return response
 
     def login(self):

@@ -95,7 +95,9 @@ def upgraded():
 
 
 def out_of_space(binary):
-    etcd = Cluster(f"full{binary == OLDER_ETCD}", [binary], 1, flags=["--quota-backend-bytes=1000000"])
+    etcd = Cluster(
+        f"full{binary == OLDER_ETCD}", [binary], 1, flags=["--quota-backend-bytes=1000000"]
+    )
     live(etcd)
     try:
         for index in range(1000):
@@ -119,8 +121,7 @@ def with_v2_keys():
 def with_an_oversized_value():
     etcd = Cluster("oversized", [NEWER / "etcd"], 1, flags=["--max-request-bytes=20000000"])
     live(etcd)
-    put = [NEWER / "etcdctl", f"--endpoints={etcd.endpoints}", "--max-request-bytes=20000000"]
-    subprocess.run([*put, "put", "huge"], input=b"v" * (11 << 20), check=True, capture_output=True)
+    etcd.client().put("huge", "v" * (11 << 20))
     refuses(etcd, "nothing was copied")
     etcd.members[0].kill()
 

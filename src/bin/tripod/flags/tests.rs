@@ -272,7 +272,8 @@ fn rejects_invalid_command_lines() {
         ),
         (
             &["--auto-compaction-retention=xx"],
-            "error parsing CompactionRetention: time: invalid duration \"xx\"",
+            "error parsing CompactionRetention: invalid duration \"xx\": write a number and a unit, \
+             such as 500ms, 90s, 1h30m or 30d",
         ),
         (
             &["--discovery=http://x", "--initial-cluster=default=http://localhost:2380"],

@@ -214,8 +214,9 @@ fn refuses_what_would_harm_the_cluster() {
         + "  - { name: far, site: west, role: remote-recovery, members: [{ name: r1, address: 10.81.3.1 }] }\n"
         + "round-trip-ms: { within-center: 0.2, within-site: 1, between-sites: 30 }\n";
     let swapped = EXAMPLE
-        .replace("role: production", "role: local-recovery")
-        .replace("remote-recovery", "production");
+        .replace("remote-recovery", "PRODUCTION")
+        .replace("local-recovery", "remote-recovery")
+        .replace("role: production", "role: remote-recovery");
     for (old, new, want) in [
         (THREE, THREE.replace("m2", "m7"), "it holds member \"m2\""),
         (THREE, THREE.replace("shop", "bank"), "of cluster \"shop\""),
