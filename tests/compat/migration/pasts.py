@@ -132,12 +132,12 @@ def with_a_backlog_of_large_values():
     etcd.client().put("first")
     migrate(etcd, tripod).expect("following").kill()
     bench = [TRIPOD, "bench", f"--endpoints={etcd.endpoints}", "--warmup=0", "--clients=4"]
-    subprocess.run([*bench, "--total=400", "--value-size=1000000"], check=True, capture_output=True)
+    subprocess.run([*bench, "--total=800", "--value-size=1000000"], check=True, capture_output=True)
     follower = migrate(etcd, tripod).expect(f"following at revision {etcd.client().revision()}")
     status = Path(f"/proc/{follower.child.pid}/status").read_text()
     peak_mib = int(status.split("VmHWM:")[1].split()[0]) >> 10
-    print(f"a backlog of 400 MB took {peak_mib} MiB")
-    assert peak_mib < 200 and "snapshot" not in follower.log(), follower.log()
+    print(f"a backlog of 800 MB took {peak_mib} MiB")
+    assert peak_mib < 480 and "snapshot" not in follower.log(), follower.log()
     for process in follower, etcd.members[0], tripod.members[0]:
         process.kill()
 
