@@ -505,7 +505,7 @@ impl Client {
             durability = Box::pin(self.confirm_proposal(&proposed)).await?;
         }
         let ProposeResponse { applied, term, .. } = proposed;
-        let response = applied.outcome.map_err(|rejected| self.metrics.rejected(rejected))?;
+        let response = applied.outcome.map_err(|rejected| self.refusal(rejected))?;
         let Identity { cluster_id, member_id, .. } = *self.identity;
         let (revision, raft_term) = (applied.revision, self.node.client_term(term));
         Ok((Header { cluster_id, member_id, revision, raft_term, durability }, response))

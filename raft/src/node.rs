@@ -324,6 +324,12 @@ impl RaftNode {
         self.inner.raft.metrics().borrow_watched().current_term
     }
 
+    /// Whether a compaction is about to make room when the store is full. A leader then raises no alarm
+    /// for a write over the quota, and rejects it like one that would take the reserve.
+    pub fn makes_room(&self) -> &std::sync::atomic::AtomicBool {
+        &self.inner.shared.makes_room
+    }
+
     /// Returns `term` as clients see it. After a migration, that continues from the source's term.
     pub fn client_term(&self, term: u64) -> u64 {
         term + self.inner.term_offset.load(Ordering::Acquire)

@@ -1,5 +1,7 @@
 //! The checks that keep a write out of the log.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use tripod_storage::{
     Rejected,
     command::{AlarmAction, AlarmKind, Command, Put},
@@ -11,10 +13,11 @@ use super::{Client, Error};
 impl Client {
     /// Checks the permissions and limits that keep `command` out of the log, and attaches its caller.
     pub(super) async fn admit(&self, command: &mut Command) -> Result<(), Error> {
-        if self.needs_room(validate::quota_cost_bytes(command)) {
-            Box::pin(self.wait_for_room()).await?;
+        let cost_bytes = validate::quota_cost_bytes(command);
+        if self.needs_room(cost_bytes) {
+            Box::pin(self.wait_for_room(cost_bytes)).await?;
         }
-        let over_quota = self.is_over_quota(command);
+        let over_quota = !self.node.makes_room().load(Relaxed) && self.is_over_quota(command);
         let is_plain_put = matches!(command, Command::Put(Put { lease: 0, .. }));
         self.attach_caller(command).await?;
         // The leader rejects a write that has a quota of its own, and raises no alarm.

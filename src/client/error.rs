@@ -23,8 +23,8 @@ pub enum Error {
     /// An anonymous caller tried to access keys reserved for the Kubernetes API.
     #[error(
         "etcdserver: permission denied: keys under /registry/ are reserved for the \
-         Kubernetes API, and this request would read or modify them; use kubectl, \
-         or authenticate with a client certificate (--client-cert-auth) or as a user"
+         Kubernetes API, and this request includes some that need a login, as every snapshot does; \
+         authenticate with a client certificate (--client-cert-auth) or as a user, or use kubectl"
     )]
     Reserved,
     /// An anonymous caller tried to change members, users or quotas while the Kubernetes API is enabled.

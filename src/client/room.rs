@@ -3,7 +3,7 @@
 //! Only a member with automatic compaction does so. Writes wait for it rather than raise NOSPACE.
 
 use std::{
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
 
@@ -11,7 +11,10 @@ use tokio::{
     sync::Notify,
     time::{sleep, timeout},
 };
-use tripod_storage::command::{Command, Compact};
+use tripod_storage::{
+    Rejected,
+    command::{Command, Compact},
+};
 
 use super::{Client, Error};
 
@@ -30,8 +33,8 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(super) struct Room {
     is_short: Notify,
-    /// False without automatic compaction, and while it would not help.
-    can_grow: AtomicBool,
+    /// The largest write that has asked for room since the last round.
+    wanted_bytes: AtomicU64,
 }
 
 impl Client {
@@ -44,38 +47,52 @@ impl Client {
     /// Returns whether a write must call [`Client::wait_for_room`].
     pub(super) fn needs_room(&self, cost_bytes: u64) -> bool {
         cost_bytes > 0
-            && self.room.can_grow.load(Relaxed)
+            && self.node.makes_room().load(Relaxed)
             && self.is_short(cost_bytes, START_DIVISOR)
     }
 
-    pub(super) async fn wait_for_room(&self) -> Result<(), Error> {
+    pub(super) async fn wait_for_room(&self, cost_bytes: u64) -> Result<(), Error> {
         let wait = async {
-            self.room.is_short.notify_one();
-            while self.room.can_grow.load(Relaxed) && self.is_short(0, WAIT_DIVISOR) {
+            loop {
+                self.room.wanted_bytes.fetch_max(cost_bytes, Relaxed);
                 self.room.is_short.notify_one();
+                if !self.node.makes_room().load(Relaxed) || !self.is_short(cost_bytes, WAIT_DIVISOR)
+                {
+                    return;
+                }
                 sleep(POLL_INTERVAL).await;
             }
         };
         timeout(WAIT_MAX, wait).await.map_err(|_| Error::TooManyRequests)
     }
 
+    /// Returns the error for a write that the leader has rejected.
+    pub(super) fn refusal(&self, rejected: Rejected) -> Error {
+        // Without a quota there is no reserve: the writes in flight have outrun the compaction.
+        if rejected == Rejected::SpaceReserved && self.node.state().read().quotas().is_empty() {
+            return self.metrics.rejected(Error::TooManyRequests);
+        }
+        self.metrics.rejected(rejected)
+    }
+
     /// Compacts whenever a write finds the store nearly full. Runs until it is dropped.
     pub(crate) async fn compact_early(self) {
         loop {
-            self.room.can_grow.store(true, Relaxed);
+            self.node.makes_room().store(true, Relaxed);
             self.room.is_short.notified().await;
-            if self.is_short(0, START_DIVISOR) && !self.drop_oldest_history().await {
-                self.room.can_grow.store(false, Relaxed);
+            let wanted = self.room.wanted_bytes.swap(0, Relaxed);
+            if self.is_short(wanted, START_DIVISOR) && !self.drop_oldest_history(wanted).await {
+                self.node.makes_room().store(false, Relaxed);
                 sleep(RETRY_BACKOFF).await;
             }
         }
     }
 
     /// Compacts half of the retained revisions. Returns false if live data fills the store instead.
-    async fn drop_oldest_history(&self) -> bool {
+    async fn drop_oldest_history(&self, wanted_bytes: u64) -> bool {
         // An earlier compaction may be enough, once it is pruned.
         self.wait_pruned().await;
-        if !self.is_short(0, START_DIVISOR) {
+        if !self.is_short(wanted_bytes, START_DIVISOR) {
             return true;
         }
         // A snapshot or a hash holds pruning back, so more compaction would free nothing yet.

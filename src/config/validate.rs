@@ -99,6 +99,8 @@ pub enum ConfigError {
          --initial-cluster-token, or require certificates with --peer-trusted-ca-file"
     )]
     OpenJoin,
+    #[error("--cors needs origins with a scheme, such as https://{0}")]
+    Origin(String),
     #[error("--name must not be empty")]
     NoName,
     #[error("{0}")]
@@ -200,6 +202,11 @@ impl Config {
         self.auto_compaction()?;
         self.validate_auth()?;
         self.validate_auto_join()?;
+        if let Some(host) =
+            self.cors.iter().find(|it| !it.contains("://") && !matches!(it.as_str(), "*" | "null"))
+        {
+            return Err(ConfigError::Origin(host.clone()));
+        }
         self.initial_cluster.check_duplicates().map_err(ConfigError::Cluster)?;
         if !(FORMAT_VERSION_MIN..=FORMAT_VERSION_MAX).contains(&self.format_version_max) {
             return Err(ConfigError::ClusterVersionMax(self.format_version_max));

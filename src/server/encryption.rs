@@ -51,13 +51,16 @@ fn check_generated(config: &Config, is_alone: bool) -> Result<(), StartError> {
         true => "its backups need a key that outlives this disk",
         false => "all members need the same key",
     };
-    let source = match generated.exists() {
-        true => format!("move {} out of the data directory", generated.display()),
-        false => "create one with 'tripod encryption generate-key FILE'".to_owned(),
+    let (source, alternative) = match generated.exists() {
+        true => (format!("move {} out of the data directory", generated.display()), ""),
+        false => (
+            "create one with 'tripod encryption generate-key FILE'".to_owned(),
+            "; or store them in plaintext with --encryption=false",
+        ),
     };
     Err(StartError::Config(ConfigError::Orchestrator(format!(
         "the Kubernetes API encrypts Secrets, and {need}: {source}, and pass it to every member \
-         in --encryption-key-file; or store them in plaintext with --encryption=false"
+         in --encryption-key-file{alternative}"
     ))))
 }
 

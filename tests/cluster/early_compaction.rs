@@ -3,7 +3,10 @@
 use anyhow::{Result, ensure};
 use futures::future::try_join_all;
 use tripod::etcd::proto::etcdserverpb::AlarmRequest;
-use tripod_test_support::cluster::{Cluster, Options};
+use tripod_test_support::{
+    client::Client,
+    cluster::{Cluster, Options, START_TIMEOUT},
+};
 
 const VALUE_BYTES: usize = 20_000;
 
@@ -26,6 +29,25 @@ async fn overwrites_of_five_times_the_quota_raise_no_alarm() -> Result<()> {
     ensure!(client.maintenance().alarm(AlarmRequest::default()).await?.get_ref().alarms.is_empty());
     ensure!(client.range_all(client.revision().await? - 5).await?.count == 3, "no history is left");
     ensure!(cluster.members.iter().any(|it| it.log().contains("compacted earlier")));
+    cluster.close()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_that_outrun_the_compaction_may_be_repeated() -> Result<()> {
+    let cluster = Cluster::start(options(3)?).await?;
+    // Together, they have 40% of the quota in flight.
+    let writers = cluster.members.iter().cycle().zip(0..42).map(async |(member, writer)| {
+        let (client, mut written) = (Client::with_timeout(&member.client_url(), START_TIMEOUT), 0);
+        for _ in 0..1_000 {
+            match client.put(format!("key{}", writer % 6), vec![b'v'; VALUE_BYTES]).await {
+                Ok(_) if written == 10 => return Ok(()),
+                Ok(_) => written += 1,
+                Err(error) => ensure!(error.message().contains("too many requests"), "{error}"),
+            }
+        }
+        anyhow::bail!("only {written} writes have succeeded")
+    });
+    try_join_all(writers).await?;
     cluster.close()
 }
 

@@ -87,7 +87,7 @@ transcript() {
   c get k --prefix --order=ascend --sort-by=modify --consistency=s
   c -w fields get k --prefix --count-only
   each_format get nokey
-  c put a 1 2 3
+  c put a 1
   c put a --ignore-value --prev-kv
   c put nokey --ignore-value
   c --stdin 'line\n' put stdin

@@ -246,8 +246,16 @@ impl Proposer {
     fn admit(&self, batch: &Batch, Flight { ledger, pacing }: &mut Flight) -> Batch {
         pacing.start(Instant::now(), batch.bytes().len());
         batch.edited(|commands| {
-            let is_over = self.state.read().admit(ledger, self.shared.node_id, commands);
-            if is_over && commands.iter().any(|it| matches!(it, Command::OverQuota { .. })) {
+            let state = self.state.read();
+            let is_over = state.admit(ledger, self.shared.node_id, commands);
+            let mut over =
+                commands.iter_mut().filter(|it| is_over && matches!(it, Command::OverQuota { .. }));
+            if is_over
+                && self.shared.makes_room.load(Ordering::Relaxed)
+                && state.cluster_version() >= Command::OverReserve.min_cluster_version()
+            {
+                over.for_each(|command| *command = Command::OverReserve);
+            } else if over.next().is_some() {
                 tracing::warn!("database space exceeded; raising NOSPACE alarm");
             }
             is_over

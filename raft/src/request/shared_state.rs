@@ -71,6 +71,8 @@ pub(crate) struct SharedState {
     stalled: Mutex<Option<Instant>>,
     /// This member was added as a voter and has yet to catch up.
     joining: watch::Sender<bool>,
+    /// See [`RaftNode::makes_room`](crate::RaftNode::makes_room).
+    pub(crate) makes_room: AtomicBool,
 }
 
 impl SharedState {
@@ -89,6 +91,7 @@ impl SharedState {
             installing: AtomicBool::new(false),
             stalled: Mutex::default(),
             joining: watch::Sender::new(false),
+            makes_room: AtomicBool::new(false),
         }
     }
 

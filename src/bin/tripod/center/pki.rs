@@ -24,7 +24,11 @@ pub(super) fn trusted(manifest: &Manifest) -> anyhow::Result<String> {
         "pki: {} has a private key, and would be copied to all clients; remove the key",
         path.display()
     );
-    ensure!(!infos.is_empty(), "pki: {} has no certificate", path.display());
+    ensure!(
+        infos.first().is_some_and(|it| it.is_ca || manifest.pki().ca_key_file.is_none()),
+        "pki: {} does not start with a CA's certificate",
+        path.display()
+    );
     Ok(pem)
 }
 
@@ -45,6 +49,10 @@ pub(super) fn server_certificate(
         {
             anyhow::bail!("it is not valid for {host}, under which the member is reached");
         }
+        ensure!(
+            leaf.server_auth || !leaf.has_extended_key_usage,
+            "its extended key usage lacks serverAuth"
+        );
         ensure!(now < leaf.not_after, "it has expired");
         // Any certificate of the chain may be the one that a trusted CA has signed.
         let mut chain =

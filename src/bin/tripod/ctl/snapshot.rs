@@ -12,11 +12,12 @@ use tokio::time::timeout;
 use tripod::{
     bench::Progress,
     config::{Config, duration},
+    encryption::records::WRITE_KEY,
     etcd::proto::etcdserverpb::{SnapshotRequest, maintenance_client::MaintenanceClient},
     fs::rename_synced,
     server::restore::{RestoreOptions, file_status, restore},
 };
-use tripod_storage::disk::create_private_file;
+use tripod_storage::{bbolt::Reader, disk::create_private_file, etcd::read_pairs, prefix_end};
 
 use super::{
     args::{RestoreArgs, SnapshotCommand},
@@ -202,6 +203,24 @@ fn restore_file(args: &RestoreArgs) -> Result<(), Exit> {
         ),
         tripod::text::shell_quote(&config.data_dir)
     );
+    let write_key = fs::File::open(file).ok().and_then(|it| {
+        read_pairs(
+            &Reader::open(it).ok()?,
+            WRITE_KEY.as_bytes(),
+            &prefix_end(WRITE_KEY.as_bytes()),
+            1 << 10,
+        )
+        .ok()?
+        .0
+        .pop()
+    });
+    if let Some(pair) = write_key {
+        note!(
+            "its Secrets are encrypted with key {}: pass that file in --encryption-key-file. A single \
+             member has generated it as encryption.keys in its old data directory",
+            String::from_utf8_lossy(&pair.value)
+        );
+    }
     if restored.auth_enabled {
         note!("authentication is enabled; restored {} users", restored.users);
     }

@@ -192,6 +192,8 @@ fn rejects_invalid_config_files() {
         ("sim-nodes: 1\norchestrator: {sim-nodes: 2}", "orchestrator.sim-nodes", "set twice"),
         ("peer-transport-security: {cert: x}", "peer-transport-security:", "unknown field `cert`"),
         ("election-timeout: 200", "--election-timeout[200ms]", ""),
+        ("\n", "the file is empty", ""),
+        ("cors: app.example", "--cors", "such as https://app.example"),
         ("- a\n- b", "invalid configuration", ""),
         ("name: a\nname: b", "invalid configuration", ""),
         ("max-learners: 2\nexperimental-max-learners: 3", "are the same setting", ""),

@@ -92,12 +92,16 @@ impl Methods {
 
 /// Parses a line of a token file, unless it is blank or a comment.
 fn parse_token(line: &str) -> Result<Option<(String, User)>, &'static str> {
-    const SYNTAX: &str = "expected TOKEN,USER,UID[,\"GROUP,GROUP\"]";
+    const SYNTAX: &str =
+        "expected TOKEN,USER,UID[,\"GROUP,GROUP\"], with commas, and LF or CRLF after it";
     // CSV recognizes a quote only directly after a comma.
     let parts = line.split('"').enumerate().map(|(n, it)| if n % 2 == 0 { it.trim() } else { it });
     let parts = Vec::from_iter(parts);
     if parts[0].starts_with('#') {
         return Ok(None);
+    }
+    if parts.last().is_some_and(|it| it.starts_with('#') || it.contains(" #")) {
+        return Err("a comment needs a line of its own");
     }
     if parts.len() % 2 == 0 {
         return Err("a quote is not closed");
@@ -170,6 +174,7 @@ mod tests {
             "first,b,2",
             "secret,b,2,one,two",
             "secret;b;2",
+            "secret,b,2,dev # ops",
             "secret,b,2,\"one\nthird,c,3,two",
             "Token,user,uid",
         ] {
