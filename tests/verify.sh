@@ -70,7 +70,7 @@ simulate() {
 
 compat() {
   step scripts/setup.sh compat
-  optimized --test compat
+  optimized --test compat --test scale
 }
 
 system() {
@@ -80,7 +80,7 @@ system() {
   fi
   step scripts/setup.sh system
   step scripts/build-commit.sh 7fea23ad   # the previous release
-  optimized --test system --test scale
+  optimized --test system
 }
 
 tiers=("${@:-quick}")

@@ -330,8 +330,7 @@ fn check_browser_login(cluster: &CenterCluster) -> Result<()> {
         Ok(())
     })?;
     cluster.run_ok("ctl auth disable")?;
-    let expected =
-        ["\"token\":", "CommonName of client", "requests from this origin are not allowed"];
+    let expected = ["\"token\":", "CommonName of client", "add that origin to --cors"];
     for (response, expected) in responses.iter().zip(expected) {
         ensure!(response.contains(expected), "expected {expected}, got: {response}");
     }

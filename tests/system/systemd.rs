@@ -16,7 +16,7 @@ cat > /usr/local/bin/systemctl <<'END'
 #!/bin/sh
 echo "$*" >> /var/lib/calls
 [ "$*" != "restart tripod" ] || exit ${FAILS:-0}
-[ "$1" != show ] || echo ${STATUS:-serving}
+[ "$1" != show ] || echo StatusText=${STATUS:-serving}
 END
 printf '#!/bin/sh\nlimit=${LIMIT:-$1}; shift; exec /usr/bin/timeout $limit "$@"\n' > /usr/local/bin/timeout
 chmod +x /usr/local/bin/*

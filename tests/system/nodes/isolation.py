@@ -191,11 +191,11 @@ def container_security(lab):
     space.create(hardened("root"), hardened("user", runAsUser=1000), hardened("not-root", runAsNonRoot=True),
                  hardened("no-escalation", runAsUser=1000, allowPrivilegeEscalation=False),
                  hardened("confined", capabilities={"drop": ["ALL"]}, readOnlyRootFilesystem=True, seccompProfile={"type": "RuntimeDefault"}),
-                 hardened("privileged", privileged=True))
+                 hardened("privileged", privileged=True), hardened("unconfined", seccompProfile={"type": "Unconfined"}))
     # Each attempt with a pod in which it succeeds and one in which it must fail.
     for attempt, control, protected in (
             ("touch /etc/file", "root", "user"), ("touch /etc/file", "root", "confined"),
-            ("touch /shared/file && chown 7 /shared/file", "root", "confined"), ("unshare -U true", "root", "confined"),
+            ("touch /shared/file && chown 7 /shared/file", "root", "confined"), ("unshare -U true", "unconfined", "root"),
             ("/shared/perl /shared/is-root", "user", "no-escalation"), ("mount -t tmpfs tmpfs /tmp", "privileged", "root"),
             ("grep . /proc/timer_list", "privileged", "root"), ("hostname > /proc/sys/kernel/hostname", "privileged", "root")):
         space.running(control), space.running(protected)

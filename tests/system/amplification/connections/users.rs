@@ -283,6 +283,8 @@ async fn no_user_of_the_store_takes_a_member_over_the_limit() -> Result<()> {
     let token = auth::login(&search.client(), "user", USER_PASSWORD).await?;
     let forged = token.replacen(".e", ".f", 1);
     run(&mut search, &certificates, generate("JWT", &token, &forged)).await?;
+    // Without authentication, the calls that are still queued would succeed.
+    search.fixture.restart().await?;
     search.log_in().await?;
     search.client().auth().auth_disable(search.as_root(pb::AuthDisableRequest {})).await?;
     search.token.clear();
