@@ -499,13 +499,22 @@ impl Client {
         self.check_not_learner()?;
         let mut durability = self.effective_durability(&command)?;
         self.admit(&mut command).await?;
-        let proposed =
+        let copy = self
+            .node
+            .makes_room()
+            .load(std::sync::atomic::Ordering::Relaxed)
+            .then(|| command.clone());
+        let mut proposed =
             self.submitter.propose(command).await.map_err(|error| self.metrics.rejected(error))?;
+        if let Some(copy) = copy.filter(|it| self.lacked_room(it, &proposed)) {
+            let again = Box::pin(self.propose_with_room(copy)).await;
+            proposed = again.map_err(|error| self.metrics.rejected(error))?;
+        }
         if durability == Durability::Site {
             durability = Box::pin(self.confirm_proposal(&proposed)).await?;
         }
         let ProposeResponse { applied, term, .. } = proposed;
-        let response = applied.outcome.map_err(|rejected| self.refusal(rejected))?;
+        let response = applied.outcome.map_err(|rejected| self.metrics.rejected(rejected))?;
         let Identity { cluster_id, member_id, .. } = *self.identity;
         let (revision, raft_term) = (applied.revision, self.node.client_term(term));
         Ok((Header { cluster_id, member_id, revision, raft_term, durability }, response))

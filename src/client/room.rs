@@ -9,11 +9,13 @@ use std::{
 
 use tokio::{
     sync::Notify,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
+use tripod_raft::ProposeResponse;
 use tripod_storage::{
     Rejected,
     command::{Command, Compact},
+    mvcc::validate::quota_cost_bytes,
 };
 
 use super::{Client, Error};
@@ -66,13 +68,30 @@ impl Client {
         timeout(WAIT_MAX, wait).await.map_err(|_| Error::TooManyRequests)
     }
 
-    /// Returns the error for a write that the leader has rejected.
-    pub(super) fn refusal(&self, rejected: Rejected) -> Error {
-        // Without a quota there is no reserve: the writes in flight have outrun the compaction.
-        if rejected == Rejected::SpaceReserved && self.node.state().read().quotas().is_empty() {
-            return self.metrics.rejected(Error::TooManyRequests);
+    /// Proposes `command` again while the leader has no room for it. The leader may prune later than this
+    /// member, and counts the writes in flight.
+    pub(super) async fn propose_with_room(
+        &self,
+        command: Command,
+    ) -> Result<ProposeResponse, Error> {
+        let deadline = Instant::now() + WAIT_MAX;
+        loop {
+            sleep(5 * POLL_INTERVAL).await;
+            self.wait_for_room(quota_cost_bytes(&command)).await?;
+            let proposed = self.submitter.propose(command.clone()).await?;
+            if !self.lacked_room(&command, &proposed) {
+                return Ok(proposed);
+            }
+            if Instant::now() >= deadline {
+                return Err(Error::TooManyRequests);
+            }
         }
-        self.metrics.rejected(rejected)
+    }
+
+    /// Returns whether the leader has rejected `command` only until it has made room.
+    pub(super) fn lacked_room(&self, command: &Command, proposed: &ProposeResponse) -> bool {
+        matches!(proposed.applied.outcome, Err(Rejected::SpaceReserved))
+            && !self.node.state().read().has_quota(command)
     }
 
     /// Compacts whenever a write finds the store nearly full. Runs until it is dropped.

@@ -33,21 +33,23 @@ async fn overwrites_of_five_times_the_quota_raise_no_alarm() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_that_outrun_the_compaction_may_be_repeated() -> Result<()> {
+async fn writes_that_outrun_the_compaction_wait_for_it() -> Result<()> {
     let cluster = Cluster::start(options(3)?).await?;
     // Together, they have 40% of the quota in flight.
     let writers = cluster.members.iter().cycle().zip(0..42).map(async |(member, writer)| {
-        let (client, mut written) = (Client::with_timeout(&member.client_url(), START_TIMEOUT), 0);
-        for _ in 0..1_000 {
-            match client.put(format!("key{}", writer % 6), vec![b'v'; VALUE_BYTES]).await {
-                Ok(_) if written == 10 => return Ok(()),
-                Ok(_) => written += 1,
-                Err(error) => ensure!(error.message().contains("too many requests"), "{error}"),
+        let client = Client::with_timeout(&member.client_url(), START_TIMEOUT);
+        for _ in 0..10 {
+            // On a busy machine, the wait can end.
+            if let Err(error) =
+                client.put(format!("key{}", writer % 6), vec![b'v'; VALUE_BYTES]).await
+            {
+                ensure!(error.message().contains("too many requests"), "{error}");
             }
         }
-        anyhow::bail!("only {written} writes have succeeded")
+        anyhow::Ok(())
     });
     try_join_all(writers).await?;
+    ensure!(cluster.members[0].client().revision().await? > 300, "too many writes have failed");
     cluster.close()
 }
 

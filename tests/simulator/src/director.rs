@@ -79,7 +79,9 @@ pub(crate) fn run(seed: u64, variant: u16, logs: bool) -> ExitCode {
         }
         (drawn.status_checks, drawn.workload.clients) = (30, 2);
     }
-    while FOUNDING_SEEDS.contains(&seed) && (drawn.is_managed || drawn.members < 3) {
+    while FOUNDING_SEEDS.contains(&seed)
+        && (drawn.is_managed || drawn.manifest.members().count() < 3)
+    {
         drawn = draw();
     }
     world::create(seed, logs, drawn);

@@ -65,7 +65,7 @@ elif verb == "restart":
     start()
 elif verb == "show":
     log = (directory / f"{unit}.log").read_bytes()[int(offset_file.read_text()):]
-    print(("" if "--value" in sys.argv else "StatusText=") + ("serving" if is_active() and b"ready to serve client requests" in log else "waiting"))
+    print(("" if "-P" in sys.argv else "StatusText=") + ("serving" if is_active() and b"ready to serve client requests" in log else "waiting"))
 elif verb == "stop":
     stop()
 elif verb not in ("cat", "daemon-reload", "enable"):
