@@ -313,7 +313,7 @@ impl Source {
                 result => result.map(|it| Some((it.enabled, it.auth_revision.max(1)))),
             }
         };
-        Ok(within(CALL_TIMEOUT, status).await?)
+        within(CALL_TIMEOUT, status).await
     }
 
     /// Returns the ID of each lease, and its granted TTL in seconds.
