@@ -44,8 +44,10 @@ use std::{
 use futures::future::LocalBoxFuture;
 use hyper::{Method, Request, Response, StatusCode};
 
+#[cfg(feature = "kubernetes")]
+pub(crate) use self::access::is_browser;
 pub(crate) use self::{
-    access::{BrowserAccess, is_browser},
+    access::BrowserAccess,
     ui::{UI_DATA_PATH, serve as serve_ui},
 };
 pub use self::{health::HealthSource, monitor::MetricsHandler, observe::Observer};
