@@ -272,7 +272,7 @@ pub struct Config {
     /// TLS settings for peer connections.
     pub peer_transport_security: TlsFiles,
     /// Restrict each client to the role in its certificate's Organization, and the peer port to
-    /// member certificates. See [`ClientRole`](crate::admin::ClientRole).
+    /// member certificates. See [`ClientRole`].
     pub client_cert_roles: bool,
     /// With `client_cert_roles`, the role of a client whose certificate names none.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "input::word")]
