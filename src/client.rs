@@ -499,17 +499,11 @@ impl Client {
         self.check_not_learner()?;
         let mut durability = self.effective_durability(&command)?;
         self.admit(&mut command).await?;
-        let copy = self
-            .node
-            .makes_room()
-            .load(std::sync::atomic::Ordering::Relaxed)
-            .then(|| command.clone());
-        let mut proposed =
-            self.submitter.propose(command).await.map_err(|error| self.metrics.rejected(error))?;
-        if let Some(copy) = copy.filter(|it| self.lacked_room(it, &proposed)) {
-            let again = Box::pin(self.propose_with_room(copy)).await;
-            proposed = again.map_err(|error| self.metrics.rejected(error))?;
+        let proposed = match self.may_lack_room() {
+            true => Box::pin(self.propose_with_room(&command)).await,
+            false => self.submitter.propose(command).await.map_err(Error::from),
         }
+        .map_err(|error| self.metrics.rejected(error))?;
         if durability == Durability::Site {
             durability = Box::pin(self.confirm_proposal(&proposed)).await?;
         }

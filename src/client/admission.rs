@@ -13,9 +13,8 @@ use super::{Client, Error};
 impl Client {
     /// Checks the permissions and limits that keep `command` out of the log, and attaches its caller.
     pub(super) async fn admit(&self, command: &mut Command) -> Result<(), Error> {
-        let cost_bytes = validate::quota_cost_bytes(command);
-        if self.needs_room(cost_bytes) {
-            Box::pin(self.wait_for_room(cost_bytes)).await?;
+        if self.needs_room(validate::quota_cost_bytes(command)) {
+            Box::pin(self.wait_for_room(validate::quota_cost_bytes(command))).await?;
         }
         let over_quota = !self.node.makes_room().load(Relaxed) && self.is_over_quota(command);
         let is_plain_put = matches!(command, Command::Put(Put { lease: 0, .. }));

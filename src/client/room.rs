@@ -68,30 +68,30 @@ impl Client {
         timeout(WAIT_MAX, wait).await.map_err(|_| Error::TooManyRequests)
     }
 
-    /// Proposes `command` again while the leader has no room for it. The leader may prune later than this
-    /// member, and counts the writes in flight.
-    pub(super) async fn propose_with_room(
-        &self,
-        command: Command,
-    ) -> Result<ProposeResponse, Error> {
-        let deadline = Instant::now() + WAIT_MAX;
-        loop {
-            sleep(5 * POLL_INTERVAL).await;
-            self.wait_for_room(quota_cost_bytes(&command)).await?;
-            let proposed = self.submitter.propose(command.clone()).await?;
-            if !self.lacked_room(&command, &proposed) {
-                return Ok(proposed);
-            }
-            if Instant::now() >= deadline {
-                return Err(Error::TooManyRequests);
-            }
-        }
+    /// Returns whether the leader could find the store full. It may prune later than this member, and
+    /// counts the writes in flight.
+    pub(super) fn may_lack_room(&self) -> bool {
+        let quota = self.limits.quota_bytes.unsigned_abs();
+        self.node.makes_room().load(Relaxed) && self.is_short(quota / 2, START_DIVISOR)
     }
 
-    /// Returns whether the leader has rejected `command` only until it has made room.
-    pub(super) fn lacked_room(&self, command: &Command, proposed: &ProposeResponse) -> bool {
-        matches!(proposed.applied.outcome, Err(Rejected::SpaceReserved))
-            && !self.node.state().read().has_quota(command)
+    /// Proposes `command`, and does so again while the leader has no room for it.
+    pub(super) async fn propose_with_room(
+        &self,
+        command: &Command,
+    ) -> Result<ProposeResponse, Error> {
+        let deadline = Instant::now() + WAIT_MAX;
+        while Instant::now() < deadline {
+            let proposed = self.submitter.propose(command.clone()).await?;
+            if !matches!(proposed.applied.outcome, Err(Rejected::SpaceReserved))
+                || self.node.state().read().has_quota(command)
+            {
+                return Ok(proposed);
+            }
+            sleep(5 * POLL_INTERVAL).await;
+            self.wait_for_room(quota_cost_bytes(command)).await?;
+        }
+        Err(Error::TooManyRequests)
     }
 
     /// Compacts whenever a write finds the store nearly full. Runs until it is dropped.
