@@ -126,7 +126,7 @@ impl Tripod {
     ///
     /// let error = tripod.wait_ready(Duration::from_millis(50)).await.unwrap_err();
     /// assert_eq!(error.kind(), MemberErrorKind::NotReady);
-    /// assert!(error.to_string().contains("waiting for a quorum"));
+    /// assert!(error.to_string().contains("needs an answer from every initial member"));
     /// # Ok(tripod.shutdown().await?) }
     /// ```
     pub async fn wait_ready(&self, timeout: Duration) -> Result<(), MemberError> {
