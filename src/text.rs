@@ -9,12 +9,12 @@ use std::{
 };
 
 /// Maximum size of a file with settings or credentials. A typical one is a few kilobytes.
-const FILE_BYTES_MAX: u64 = 4 << 20;
+const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Reads a file with settings or credentials. See [`read_from`].
 ///
 /// # Errors
-/// Fails if the file is unreadable, larger than 4 MiB, or not text.
+/// Fails if the file is unreadable, larger than 1 MiB, or not text.
 pub fn read(path: impl AsRef<Path>) -> io::Result<String> {
     read_from(File::open(path)?, FILE_BYTES_MAX)
 }

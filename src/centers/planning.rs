@@ -34,9 +34,9 @@ pub mod lifetime;
 #[cfg(feature = "centers")]
 pub mod manifest;
 pub(crate) mod outage;
-#[cfg(feature = "cli")]
-pub mod pki;
 #[cfg(feature = "centers")]
+pub mod pki;
+#[cfg(feature = "cli")]
 pub mod plan;
 pub mod preference;
 pub mod promotion;

@@ -60,7 +60,7 @@ pub(super) mod serde_go {
 
     use super::{super::input, Duration};
 
-    /// Whoever writes a smaller number means another unit.
+    /// A smaller number is taken for a forgotten unit.
     const NANOSECONDS_MIN: u64 = 1_000_000;
 
     pub(in super::super) fn deserialize<'de, D: Deserializer<'de>>(

@@ -17,7 +17,7 @@ const HEARTBEATS_PER_ELECTION_MIN: u64 = 5;
 const SELF_SIGNED_LIFETIME_MIN_S: u64 = 6;
 /// Maximum validity of a self-signed certificate.
 const SELF_SIGNED_YEARS_MAX: u32 = 1_000;
-/// Whoever writes a smaller size means another unit.
+/// A smaller size is taken for a forgotten unit.
 const QUOTA_BYTES_MIN: i64 = 32 << 10;
 const REQUEST_BYTES_MIN: i64 = 256;
 /// Range of bcrypt's work factor.

@@ -18,6 +18,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::fs::replace_file;
 
+/// Maximum size of a key file, which is enough for a thousand keys.
+const FILE_BYTES_MAX: u64 = 64 << 10;
 /// Length of a key ID in hexadecimal digits.
 pub(super) const ID_DIGITS: usize = 16;
 const HEADER: &str =
@@ -153,7 +155,9 @@ impl KeyFile {
     /// Fails if the file cannot be read or any line is invalid.
     pub fn read(path: &Path) -> Result<Self, KeyFileError> {
         let error = |cause| KeyFileError { action: "read", path: path.to_owned(), cause };
-        let text = crate::text::read(path).map_err(|cause| error(cause.to_string()))?;
+        let text = std::fs::File::open(path)
+            .and_then(|file| crate::text::read_from(file, FILE_BYTES_MAX))
+            .map_err(|cause| error(cause.to_string()))?;
         Self::parse(text).map_err(error)
     }
 

@@ -155,9 +155,8 @@ fn commands_use_the_default_directory_only_for_its_cluster() -> Result<()> {
 #[test]
 fn every_manifest_option_is_covered() -> Result<()> {
     let schema: Value = serde_json::from_str(&Manifest::schema())?;
-    // tests/compat/migration/pki.py sets these.
-    let pki = r#""pki": "ca-key-file": "cert-file": "key-file": "names": "default-role":"#;
-    let covered = json!(manifests(0)).to_string() + pki;
+    let pki = include_str!("../compat/migration/pki.py").replace("\"] =", "\":");
+    let covered = json!(manifests(0)).to_string() + &pki;
     let definitions = schema["$defs"].as_object().context("the schema has no definitions")?;
     for definition in definitions.values().chain([&schema]) {
         for (option, _) in definition["properties"].as_object().into_iter().flatten() {

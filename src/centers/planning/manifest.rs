@@ -324,7 +324,7 @@ impl Manifest {
         Ok((manifest, text))
     }
 
-    /// Reads, parses and validates a manifest file of up to 4 MiB. Blocks while it resolves host names.
+    /// Reads, parses and validates a manifest file of up to 1 MiB. Blocks while it resolves host names.
     ///
     /// # Errors
     /// See [`ReadManifestError`].

@@ -247,6 +247,8 @@ mod tests {
             check(&access(origins, &[]), true, &[("host", "10.0.0.1:2379"), ("origin", origin)])
         };
         assert_eq!(from(&["*"], "https://10.0.0.1:2379"), "");
+        let http2 = Request::post("https://b:2379/v3/kv/put").header("origin", "https://b:2379");
+        assert!(access(&["*"], &[]).check(&http2.body(()).unwrap(), true, true).is_ok());
         for origin in ["https://a.example", "https://10.0.0.1", "http://10.0.0.1:2379", "null"] {
             assert_eq!(from(&["*"], origin), "403", "{origin}");
         }

@@ -15,7 +15,7 @@ use tripod::{
 
 use crate::certs::authority::{is_due, is_issued_by, parse_leaf};
 
-/// Returns the user's CAs, without anything else that their file has.
+/// Returns the user's CA bundle.
 pub(super) fn trusted(manifest: &Manifest) -> anyhow::Result<String> {
     let Some(path) = manifest.pki().ca_file else { return Ok(String::new()) };
     let (infos, pem) = (read_cert_info(&path)?, text::pem(&fs::read(&path)?));

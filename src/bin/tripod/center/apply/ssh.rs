@@ -128,3 +128,13 @@ fn parse_header(line: &[u8]) -> Option<(u64, u64)> {
     let (status, size) = numbers.split_once(' ')?;
     status.parse().ok().zip(size.parse().ok())
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn remote_command_has_nothing_that_login_shells_parse_differently() {
+        let command = super::remote_command("echo 'a\\b'!\necho c");
+        let quoted = command.strip_prefix("exec sh -c '").and_then(|it| it.strip_suffix('\''));
+        assert!(!quoted.unwrap().contains(['\'', '\\', '!', '\n']), "{command}");
+    }
+}
