@@ -292,7 +292,8 @@ pub struct Config {
     /// The origins of the web pages that may use the client port; `*` allows any.
     #[serde(with = "comma_list")]
     pub cors: Vec<String>,
-    /// Allowed `Host` values for plaintext HTTP requests; `*` allows any.
+    /// Allowed `Host` values for plaintext HTTP requests; `*` allows any. If it is empty, a loopback
+    /// port allows only the names that a web page cannot have, and any other port allows all.
     #[serde(with = "comma_list")]
     pub host_whitelist: Vec<String>,
 
@@ -450,7 +451,7 @@ impl Default for Config {
             tls_min_version: TlsVersion::Tls12,
             tls_max_version: None,
             cors: Vec::new(),
-            host_whitelist: vec!["*".to_owned()],
+            host_whitelist: Vec::new(),
             auth_token: "simple".to_owned(),
             bcrypt_cost: 10,
             auth_token_ttl_s: 300,

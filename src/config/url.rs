@@ -96,6 +96,13 @@ impl Url {
         &self.host
     }
 
+    /// Returns whether only this machine can reach the URL.
+    pub(crate) fn is_local(&self) -> bool {
+        self.scheme().is_unix()
+            || self.host() == "localhost"
+            || self.host().parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
+    }
+
     /// Returns the TCP port, which is 0 for an OS-assigned port or a Unix socket.
     #[must_use]
     pub fn port(&self) -> u16 {

@@ -320,14 +320,9 @@ impl Config {
             // Two directories cannot be set aside atomically.
             (self.separate_wal_dir().is_some(), "--wal-dir"),
         ];
-        let is_local = |url: &super::Url| {
-            url.scheme().is_unix()
-                || url.host() == "localhost"
-                || url.host().parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
-        };
         let is_open = self.initial_cluster_token == super::member_id::DEFAULT_TOKEN
             && self.peer_transport_security.trusted_ca_file.as_os_str().is_empty()
-            && !self.listen_peer_urls.iter().all(is_local);
+            && !self.listen_peer_urls.iter().all(super::Url::is_local);
         match conflicts.into_iter().find(|(is_set, _)| self.auto_join && *is_set) {
             Some((_, setting)) => Err(ConfigError::AutoJoin(setting)),
             None if self.auto_join && is_open => Err(ConfigError::OpenJoin),

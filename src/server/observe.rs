@@ -162,7 +162,7 @@ pub(super) fn serve(
     diagnostics: Diagnostics,
     config: &Config,
 ) -> Result<FrontendHandle, StartError> {
-    let access = BrowserAccess::from_config(config);
+    let access = BrowserAccess::new(config, &config.listen_metrics_urls);
     let factory = Arc::new(move || {
         let client = thread_local_client(&base);
         let health = Health::new(client, diagnostics.source.health.clone());

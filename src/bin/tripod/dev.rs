@@ -278,8 +278,6 @@ fn configs(args: &DevArgs) -> anyhow::Result<Vec<Config>> {
                 peer_transport_security: tls.clone(),
                 // Builds with format 3 or older stored `http` peer URLs.
                 requires_peer_tls: true,
-                // A page whose name resolves to loopback must not reach the cluster (DNS rebinding).
-                host_whitelist: ["127.0.0.1", "localhost"].map(str::to_owned).into(),
                 listen_peer_urls: peer_url(offset).parse()?,
                 initial_advertise_peer_urls: peer_url(offset).parse()?,
                 initial_cluster: std::clone::Clone::clone(&cluster),

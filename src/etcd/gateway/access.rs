@@ -14,7 +14,7 @@ use hyper::{
 
 use super::response;
 use crate::{
-    config::Config,
+    config::{Config, Url},
     net::transport::service::{CallContext, HttpBody, HttpHandler},
 };
 
@@ -25,6 +25,9 @@ pub(crate) struct BrowserAccess {
     origins: Vec<String>,
     /// `--host-whitelist`: the host names of cleartext requests. `*` or an empty list allows all.
     hosts: Vec<String>,
+    /// Replaces an empty `hosts` on a loopback port: the names that are allowed besides local ones.
+    /// A page that forges its `User-Agent` differs from other clients only in its host name.
+    advertised: Option<Vec<String>>,
     /// Whether the store backs a Kubernetes cluster, for which even anonymous access is too much.
     backs_kubernetes: bool,
 }
@@ -58,9 +61,18 @@ pub(crate) fn is_browser(headers: &HeaderMap) -> bool {
 impl BrowserAccess {
     /// Returns the access to a member's client port.
     pub(crate) fn from_config(config: &Config) -> Self {
+        Self::new(config, config.listen_client_urls.iter().chain(&config.listen_client_http_urls))
+    }
+
+    /// Returns the access to the port that listens on `urls`.
+    pub(crate) fn new<'a>(config: &Config, urls: impl IntoIterator<Item = &'a Url>) -> Self {
+        let is_loopback = urls.into_iter().all(|url| url.scheme().is_secure() || url.is_local());
+        let advertised = config.advertise_client_urls.iter().map(|url| url.host().to_owned());
         Self {
             origins: config.cors.clone(),
             hosts: config.host_whitelist.clone(),
+            advertised: (is_loopback && config.host_whitelist.is_empty())
+                .then(|| advertised.collect()),
             backs_kubernetes: !config.orchestrator.listen.is_empty(),
         }
     }
@@ -83,7 +95,11 @@ impl BrowserAccess {
             || request.uri().authority().map(|it| it.as_str()).or(text("host")).unwrap_or_default();
         let reject = |status, text: String| Err(Box::new(response::text(status, &text)));
         let is_listed = || contains(&self.hosts, host_name(host()));
-        if !(is_tls || self.hosts.is_empty() || contains(&self.hosts, "*") || is_listed()) {
+        let is_allowed = || match &self.advertised {
+            Some(names) => is_local_host(host_name(host())) || contains(names, host_name(host())),
+            None => self.hosts.is_empty() || contains(&self.hosts, "*") || is_listed(),
+        };
+        if !(is_tls || is_allowed()) {
             let name = host_name(host());
             return reject(
                 StatusCode::MISDIRECTED_REQUEST,
@@ -169,7 +185,7 @@ mod tests {
 
     fn access(origins: &[&str], hosts: &[&str]) -> BrowserAccess {
         let list = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-        BrowserAccess { origins: list(origins), hosts: list(hosts), backs_kubernetes: false }
+        BrowserAccess { origins: list(origins), hosts: list(hosts), ..BrowserAccess::default() }
     }
 
     /// Returns the origin that may read, or the status. A request with TLS has a certificate.
@@ -214,6 +230,27 @@ mod tests {
                 assert_eq!(check(&access(&[], &["*"]), false, &headers), want, "{headers:?}");
                 assert_eq!(check(&access(&[], &[host_name(host)]), false, &headers), "");
             }
+        }
+    }
+
+    #[test]
+    fn loopback_port_allows_only_local_and_advertised_names() {
+        for (listen, whitelist, host, want) in [
+            ("http://127.0.0.1:1", "", "page.example:1", "421"),
+            ("http://[::1]:1,https://0.0.0.0:2", "", "page.example", "421"),
+            ("http://localhost:1", "", "store.example:1", ""),
+            ("http://localhost:1", "", "localhost:1", ""),
+            ("http://localhost:1", "*", "page.example", ""),
+            ("http://127.0.0.1:1,http://10.0.0.1:1", "", "balancer.example", ""),
+        ] {
+            let config = Config {
+                listen_client_urls: listen.parse().unwrap(),
+                advertise_client_urls: "http://store.example:1".parse().unwrap(),
+                host_whitelist: whitelist.split_terminator(',').map(str::to_owned).collect(),
+                ..Config::default()
+            };
+            let access = BrowserAccess::from_config(&config);
+            assert_eq!(check(&access, false, &[("host", host)]), want, "{listen} {host}");
         }
     }
 

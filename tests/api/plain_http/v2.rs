@@ -183,8 +183,12 @@ fn no_web_page_reaches_a_member() -> Result<()> {
     let mut http = server.http();
     assert!(http.request("PUT", "/kv/k", &[], b"kept")?.status < 300);
     let delete_all = br#"{"key":"AA==","range_end":"AA=="}"#;
-    for page in [("Origin", "https://page.example"), ("Host", "page.example:2379")] {
-        let headers = [page, ("User-Agent", "Mozilla/5.0"), ("Content-Type", "text/plain")];
+    for (page, agent, status) in [
+        (("Origin", "https://page.example"), "Mozilla/5.0", 403),
+        (("Host", "page.example:2379"), "Mozilla/5.0", 421),
+        (("Host", "page.example:2379"), "forged", 421),
+    ] {
+        let headers = [page, ("User-Agent", agent), ("Content-Type", "text/plain")];
         for (method, path) in [
             ("GET", "/kv/k"),
             ("POST", "/v2/keys/q"),
@@ -193,7 +197,7 @@ fn no_web_page_reaches_a_member() -> Result<()> {
         ] {
             assert_eq!(
                 server.http().request(method, path, &headers, delete_all)?.status,
-                403,
+                status,
                 "{page:?} {path}"
             );
         }

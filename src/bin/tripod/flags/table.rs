@@ -177,7 +177,7 @@ static SECURITY: &[Flag] = &[
     set(&["cipher-suites"], "cipher-suites", List, "", "Comma-separated TLS 1.2 cipher suites."),
     set(&["tls-min-version"], "tls-min-version", Str, "TLS1.2", "Minimum TLS version: TLS1.2 or TLS1.3."),
     set(&["tls-max-version"], "tls-max-version", Str, "", "Maximum TLS version: TLS1.2 or TLS1.3."),
-    set(&["host-whitelist"], "host-whitelist", Str, "*", "Allowed Host header values for plaintext HTTP requests."),
+    set(&["host-whitelist"], "host-whitelist", Str, "", "Allowed Host names of plaintext HTTP requests, or * for any. By default, a loopback port allows only local and advertised names."),
 ];
 
 #[rustfmt::skip]
