@@ -79,12 +79,28 @@ pub struct YamlError {
 /// Fails if it is not such a file, or does not describe a `T`.
 #[cfg(feature = "centers")]
 pub fn yaml<T: DeserializeOwned>(text: &str) -> Result<Option<T>, YamlError> {
-    use serde_saphyr::{MessageFormatter as _, Spanned, UserMessageFormatter};
+    use serde_saphyr::{Error, MessageFormatter as _, Spanned, UserMessageFormatter};
     let mut documents: Vec<Spanned<T>> =
         serde_saphyr::from_str_multiple(text).map_err(|error| {
             let error = error.without_snippet();
             let line = error.location().map_or(0, |location| location.line());
-            YamlError { line, message: UserMessageFormatter.format_message(error).into_owned() }
+            let message = match error {
+                Error::Unexpected { expected: "mapping start", .. } => {
+                    "expected settings of the form 'key: value'; check the colon and the indentation"
+                        .into()
+                }
+                Error::Unexpected { expected: "sequence start", .. } => {
+                    "expected a list; start each item with '- '".into()
+                }
+                Error::Unexpected { expected: "scalar" | "string scalar", .. } => {
+                    "expected a single value, not a list or settings".into()
+                }
+                Error::SerdeMissingField { field, .. } => {
+                    format!("`{field}` is missing beside this line's key; add it at the same indentation")
+                }
+                _ => UserMessageFormatter.format_message(error).into_owned(),
+            };
+            YamlError { line, message }
         })?;
     if let Some(second) = documents.get(1) {
         let message = "a second document starts here; delete the '---' above it".to_owned();
@@ -96,10 +112,14 @@ pub fn yaml<T: DeserializeOwned>(text: &str) -> Result<Option<T>, YamlError> {
 /// Returns the line, the key and the value of each setting in a configuration file.
 ///
 /// # Errors
-/// Fails if it is not a YAML mapping.
+/// Fails if it is empty, or not a YAML mapping.
 #[cfg(feature = "centers")]
 pub fn settings(text: &str) -> Result<Vec<(u64, String, Value)>, YamlError> {
     type Settings = std::collections::BTreeMap<String, serde_saphyr::Spanned<Value>>;
+    if text.trim().is_empty() {
+        // A member with the defaults would start a new store in the working directory.
+        return Err(YamlError { line: 1, message: "the file is empty".to_owned() });
+    }
     let settings = yaml::<Settings>(text)?.into_iter().flatten();
     Ok(settings.map(|(key, it)| (it.referenced.line(), key, it.value)).collect())
 }
@@ -129,6 +149,22 @@ mod tests {
                 .map(|it| serde_json::from_value::<Config>(json!({ key: it })).unwrap());
             assert_eq!(clean, typed, "{key}");
         }
+    }
+
+    #[cfg(feature = "centers")]
+    #[test]
+    fn wrong_shapes_are_explained_without_the_terms_of_the_parser() {
+        use crate::deployment::Manifest;
+        for (text, want) in [
+            ("cluster: a\ncenters: b\n", "line 2: expected a list"),
+            ("cluster: a\ncenters:\n  - b\n", "line 3: expected settings of the form"),
+            ("cluster: [a]\n", "line 1: expected a single value"),
+            ("tls: false\n", "line 1: `cluster` is missing"),
+        ] {
+            let error = Manifest::parse(text).unwrap_err().to_string();
+            assert!(error.contains(want), "{text}: {error}");
+        }
+        assert_eq!(super::settings(" \n").unwrap_err().message, "the file is empty");
     }
 
     #[test]

@@ -29,13 +29,6 @@ const SECTIONS: &[&str] = &[
 pub(super) fn read(path: &str, notices: &mut Vec<Notice>) -> Result<Layer, FlagError> {
     let io = |source| FlagError::ReadFile { path: path.to_owned(), source };
     let text = tripod::text::read(path).map_err(io)?;
-    if text.trim().is_empty() {
-        // A member with the defaults would start a new store in the working directory.
-        return Err(FlagError::File {
-            path: path.to_owned(),
-            reason: "the file is empty".to_owned(),
-        });
-    }
     parse_layer(&text, path, notices)
 }
 
