@@ -1,5 +1,5 @@
 //! The public client API: typed requests and responses over the member's wire-shaped
-//! [`client`](crate::client).
+//! [`client`](crate::service).
 //!
 //! Invariants:
 //! - no type of the storage, Raft or wire layers appears in a public signature;

@@ -1,42 +1,18 @@
-//! Background tasks for multi-center clusters.
+//! Clusters that span several data centers. A *site* is a city, and a *center* is a data center in a site.
 //!
-//! Every member publishes its location. The leader also applies leader preference, adds the
-//! configured learners and maintains the remote ack set.
+//! Each module uses only those above it.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`protocol`] | reports, actions and their HTTP client |
+//! | [`rules`] | the pure rules of durability, promotion, repair and switchover |
+//! | [`status`] | the cluster's health, from the members' reports |
+//! | `member` | a member's background tasks |
+//! | `deploy` | the manifest, what is rendered from it, and the operator's commands |
 
-pub mod assessment;
-pub(crate) mod durability;
-pub(crate) mod history;
-pub(crate) mod layout;
-mod learners;
-#[cfg(feature = "kubernetes")]
-pub(crate) mod lost;
-mod placement;
-pub mod planning;
-mod preference;
-pub(crate) mod reachability;
-pub mod recovery;
-mod remote;
-
-use std::collections::BTreeMap;
-
-use tripod_raft::{Peer, RaftNode};
-
-use crate::{centers::layout::SharedLayout, config::Config};
-
-/// Runs all tasks until the member stops. They are nearly free if no center is configured.
-pub(super) fn run(
-    node: &RaftNode,
-    member_id: u64,
-    config: &Config,
-    initial_learners: BTreeMap<u64, (String, Peer)>,
-    layout: SharedLayout,
-) -> impl Future<Output = ()> + Send + 'static {
-    let (center, site) = (config.center.clone(), config.site.clone());
-    let preference = preference::run(node.clone(), center.clone(), layout.clone());
-    let learners = learners::add(node.clone(), initial_learners);
-    let placement = placement::publish(node.clone(), member_id, center, site);
-    let remote = remote::run(node.clone(), layout);
-    async move {
-        tokio::join!(preference, learners, placement, remote);
-    }
-}
+#[cfg(feature = "centers")]
+pub mod deploy;
+pub(crate) mod member;
+pub mod protocol;
+pub mod rules;
+pub mod status;

@@ -15,28 +15,26 @@
 //! `examples/three_centers.rs` shows all of this in one process.
 
 pub use crate::centers::{
-    assessment::{
-        Assessment, Health, MemberAssessment, MemberState, NextStep, Problem, ProblemKind,
-    },
-    planning::{
-        manifest::{Center, Manifest, ManifestError, Member, ReadManifestError, Role},
-        promotion::Shortfall,
-    },
-    recovery::{
-        Api, DivergenceSummary, LostWrite, Phase,
+    deploy::{
         coordinator::{
             Cause, Coordinator, DataLoss, FailbackPlan, Goal, HttpMembers, MemberPlan, Members,
             OpenError, Operation, Progress, Promoted, PromotionPlan, RecoveryError, SwitchoverPlan,
             Unusable, Values,
         },
+        manifest::{Center, Manifest, ManifestError, Member, ReadManifestError, Role},
     },
+    protocol::{Api, DivergenceSummary, LostWrite, Phase},
+    rules::promotion::Shortfall,
+    status::{Assessment, Health, MemberAssessment, MemberState, NextStep, Problem, ProblemKind},
 };
 
 /// The messages of the recovery API, for implementations of [`Members`].
 pub mod protocol {
-    pub use crate::centers::planning::switchover::Primary;
-    pub use crate::centers::recovery::{
-        Action, ActionResult, DivergenceLine, DivergenceRequest, MemberReport, RequestError,
-        coordinator::DivergenceLines,
+    pub use crate::centers::protocol::Primary;
+    pub use crate::centers::{
+        deploy::coordinator::DivergenceLines,
+        protocol::{
+            Action, ActionResult, DivergenceLine, DivergenceRequest, MemberReport, RequestError,
+        },
     };
 }

@@ -74,8 +74,6 @@ pub mod bench;
 #[doc(hidden)]
 pub mod centers;
 #[doc(hidden)]
-pub mod client;
-#[doc(hidden)]
 pub mod encryption;
 #[doc(hidden)]
 pub mod etcd;
@@ -88,6 +86,8 @@ pub mod net;
 mod role;
 #[doc(hidden)]
 pub mod server;
+#[doc(hidden)]
+pub mod service;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod table;

@@ -63,20 +63,18 @@ use tripod_raft::{Failure, RaftNode};
 pub use tripod_raft::{Platform, SystemPlatform};
 
 use crate::{
-    centers::layout::{Layout, SharedLayout},
-    client::{AccessPolicy, Client, v2::V2Service},
+    centers::member::layout::{Layout, SharedLayout},
     config::Config,
     etcd::{
         gateway::{BrowserAccess, Gateway, GatewayConfig},
-        grpc,
-        grpc::Rpc,
+        grpc::{self, Rpc},
         v2::V2,
     },
     net::{
-        frontend,
-        frontend::{FrontendHandle, Handlers, LocalTask},
+        frontend::{self, FrontendHandle, Handlers, LocalTask},
         peer::TcpTransport,
     },
+    service::{AccessPolicy, Service, v2::V2Service},
 };
 
 /// Name of the member directory inside the data directory, as in etcd.
@@ -134,7 +132,7 @@ impl Default for Dependencies {
 /// A running member. Dropping it starts a shutdown; [`Member::shutdown`] also waits for completion.
 pub struct Member {
     node: RaftGuard,
-    client: Client,
+    client: Service,
     v2: Arc<V2Service>,
     diagnostics: observe::Diagnostics,
     _certificates: certificates::Certificates,
@@ -360,7 +358,7 @@ impl Member {
 
     /// Returns the in-process client.
     #[must_use]
-    pub fn client(&self) -> &Client {
+    pub fn client(&self) -> &Service {
         &self.client
     }
 
@@ -402,7 +400,7 @@ impl Member {
     /// enabled.
     #[must_use]
     #[cfg(feature = "kubernetes")]
-    pub fn registry(&self, client: &Client) -> Option<Registry> {
+    pub fn registry(&self, client: &Service) -> Option<Registry> {
         self.orchestrator.as_ref().map(|handle| handle.registry(client))
     }
 
@@ -531,7 +529,7 @@ fn consensus_executor(node: &RaftNode) -> frontend::LocalSpawner {
 }
 
 /// Creates a client whose submitter and watch dispatcher run on the current thread.
-fn thread_local_client(base: &Client) -> Client {
+fn thread_local_client(base: &Service) -> Service {
     let client = base.fork();
     tokio::task::spawn_local(client.submitter().drive());
     tokio::task::spawn_local(client.dispatcher().clone().run());

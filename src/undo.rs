@@ -53,7 +53,7 @@ impl Versions {
     /// Returns whether the value is a Secret or a private key of the cluster.
     #[must_use]
     pub fn is_secret(&self) -> bool {
-        crate::client::is_secret_key(&self.key)
+        crate::service::is_secret_key(&self.key)
     }
 
     fn write(&self, effect: Effect) -> Write {

@@ -8,7 +8,7 @@ use super::{
     connection::{Attachment, Connection, MemberClient},
     error::Operation::{self, Read, Write},
 };
-use crate::{client, durability::Durability};
+use crate::{durability::Durability, service};
 
 /// The in-process client of an embedded member. Get it from
 /// [`Tripod::client`](crate::Tripod::client).
@@ -188,8 +188,8 @@ impl Client {
         let expected = mod_revision.map_or(0, Revision::get);
         let call = async move |member: MemberClient| member.put_if(put.0, expected).await;
         Ok(match self.call(Write("put"), call).await? {
-            client::CasOutcome::Written(revision) => CasOutcome::Written(Revision::new(revision)),
-            client::CasOutcome::Conflict(current) => {
+            service::CasOutcome::Written(revision) => CasOutcome::Written(Revision::new(revision)),
+            service::CasOutcome::Conflict(current) => {
                 CasOutcome::Conflict(current.map(KeyValue::from_wire))
             }
         })
@@ -296,7 +296,7 @@ impl Client {
 
     /// Returns the member's own client, which keeps the member alive.
     #[cfg(test)]
-    pub(crate) fn member_client(&self) -> client::Client {
+    pub(crate) fn member_client(&self) -> service::Service {
         self.connection.attachment().unwrap().with(|member| (*member).clone()).unwrap()
     }
 
@@ -311,7 +311,7 @@ impl Client {
         call: impl FnOnce(MemberClient) -> F,
     ) -> Result<T, Error>
     where
-        F: Future<Output = Result<T, client::Error>> + Send + 'static,
+        F: Future<Output = Result<T, service::Error>> + Send + 'static,
     {
         self.attachment(operation)?.call(operation, call).await
     }
@@ -325,7 +325,7 @@ impl Attachment {
         call: impl FnOnce(MemberClient) -> F,
     ) -> Result<T, Error>
     where
-        F: Future<Output = Result<T, client::Error>> + Send + 'static,
+        F: Future<Output = Result<T, service::Error>> + Send + 'static,
     {
         match self.run(call).await {
             Ok(result) => result.map_err(|error| operation.failed(&error)),

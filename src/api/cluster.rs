@@ -8,7 +8,7 @@ use super::{
     error::Operation::{Read, Write},
     stream::{Boxed, public_stream, resubscribe},
 };
-use crate::{client, config::Urls};
+use crate::{config::Urls, service};
 
 /// A member of the cluster (etcd `Member`).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,7 +46,7 @@ impl MemberRole {
 }
 
 impl Member {
-    fn from_wire(member: client::MemberInfo) -> Self {
+    fn from_wire(member: service::MemberInfo) -> Self {
         let non_empty = |text: String| (!text.is_empty()).then_some(text);
         Self {
             id: MemberId::new(member.id),
@@ -240,7 +240,7 @@ impl Client {
         let mut reported = None;
         Leadership(Boxed::new(states.filter_map(move |state| {
             let state = match state {
-                Ok(Some(client::LeaderState::Leader { term })) => LeaderState::Leader { term },
+                Ok(Some(service::LeaderState::Leader { term })) => LeaderState::Leader { term },
                 _ => LeaderState::NotLeader,
             };
             std::future::ready((reported.replace(state) != Some(state)).then_some(state))

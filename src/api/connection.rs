@@ -22,12 +22,12 @@ use tokio::{runtime::Handle, sync::watch};
 
 use super::{Client, Unavailable};
 use crate::{
-    client::{self, ClientThread},
     durability::Durability,
+    service::{self, ClientThread},
 };
 
 /// The internal client of one run of a member.
-pub(crate) type MemberClient = Arc<client::Client>;
+pub(crate) type MemberClient = Arc<service::Service>;
 
 type Current = Result<Attachment, Unavailable>;
 
@@ -51,7 +51,7 @@ impl Connector {
     }
 
     /// Starts the client thread of a member and routes all calls to it.
-    pub(crate) fn attach(&self, member_client: &client::Client) -> io::Result<()> {
+    pub(crate) fn attach(&self, member_client: &service::Service) -> io::Result<()> {
         let (member, thread) = member_client.with_default_durability().spawn_thread()?;
         let live = Live {
             member: Arc::new(member),

@@ -12,7 +12,7 @@ use super::{
     stream::{Boxed, public_stream, resubscribe_silently},
     types::bytes,
 };
-use crate::client::{self, Contender, LeaderKey};
+use crate::service::{self, Contender, LeaderKey};
 
 /// The leadership of an election, from [`Session::campaign`]. Dropping it resigns in the
 /// background.
@@ -178,7 +178,7 @@ impl Client {
         let name = bytes(name);
         let call = async move |member: MemberClient| match member.election_leader(&name).await {
             Ok((_, leader)) => Ok(Some(KeyValue::from_wire(leader))),
-            Err(client::Error::NoElectionLeader) => Ok(None),
+            Err(service::Error::NoElectionLeader) => Ok(None),
             Err(error) => Err(error),
         };
         self.call(Read("read election leader"), call).await
@@ -197,8 +197,8 @@ impl Client {
 }
 
 async fn next_leaders(
-    mut observer: client::ElectionObserver,
-) -> Result<Option<(Vec<KeyValue>, client::ElectionObserver)>, client::Error> {
+    mut observer: service::ElectionObserver,
+) -> Result<Option<(Vec<KeyValue>, service::ElectionObserver)>, service::Error> {
     loop {
         match observer.next().await {
             Err(error) if error.is_transient() => tokio::time::sleep(RETRY_BACKOFF).await,

@@ -5,7 +5,7 @@ use std::fmt;
 use tripod_storage::Rejected;
 
 use super::Revision;
-use crate::client::{self, MembershipError};
+use crate::service::{self, MembershipError};
 
 /// An error from a [`Client`](super::Client) call, a stream or a guard.
 ///
@@ -258,8 +258,8 @@ impl Operation {
     }
 
     /// Translates an error of the member's client.
-    pub(super) fn failed(self, error: &client::Error) -> Error {
-        use client::Error as E;
+    pub(super) fn failed(self, error: &service::Error) -> Error {
+        use service::Error as E;
         let in_flight = match self {
             Self::Read(_) => Retry::Safe,
             Self::Write(_) => Retry::OutcomeUnknown,
@@ -356,7 +356,7 @@ mod tests {
 
     #[test]
     fn only_a_write_in_flight_has_an_unknown_outcome() {
-        use client::Error as E;
+        use service::Error as E;
         let (safe, unknown, never) = (Retry::Safe, Retry::OutcomeUnknown, Retry::Never);
         for (error, read, write) in [
             (E::NoLeader, safe, safe),
@@ -378,7 +378,7 @@ mod tests {
     #[test]
     fn message_names_the_operation_and_an_unknown_outcome() {
         assert_eq!(
-            Operation::Write("put").failed(&client::Error::Timeout).to_string(),
+            Operation::Write("put").failed(&service::Error::Timeout).to_string(),
             "put: etcdserver: request timed out; the change may have been applied"
         );
     }

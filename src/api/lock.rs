@@ -20,8 +20,8 @@ use super::{
     types::bytes,
 };
 use crate::{
-    client::{Contender, Patience},
     durability::Durability,
+    service::{Contender, Patience},
 };
 
 /// Interval between local reads of an abandoned key that can still be created.

@@ -12,7 +12,7 @@ use super::{
     error::Operation::{Read, Write},
     types::unsigned,
 };
-use crate::client;
+use crate::service;
 
 /// A member's view of itself and the cluster (etcd `StatusResponse`).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -123,7 +123,7 @@ impl Alarm {
 /// # Ok(tripod.shutdown().await?) }
 /// ```
 #[derive(Debug)]
-pub struct Snapshot(client::Snapshot);
+pub struct Snapshot(service::Snapshot);
 
 impl Snapshot {
     /// Returns the revision of the copy.

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use tripod_storage::command;
 
 use super::{LeaseId, Revision, types::bytes};
-use crate::client::prefix_end;
+use crate::service::prefix_end;
 
 /// The smallest key. As a range end, it means that there is no upper bound.
 const ZERO: Bytes = Bytes::from_static(b"\0");

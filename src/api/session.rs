@@ -34,7 +34,7 @@ use super::{
     lease::ttl_seconds,
     types::seconds,
 };
-use crate::{client, durability::Durability};
+use crate::{durability::Durability, service};
 
 /// Renewals per TTL, as in etcd's client.
 const RENEWALS_PER_TTL: u32 = 3;
@@ -136,7 +136,7 @@ impl Renewer {
         }
     }
 
-    async fn renew_until_ended(&self, member: &client::Client, mut last_sent: Instant) {
+    async fn renew_until_ended(&self, member: &service::Service, mut last_sent: Instant) {
         let (lease, interval) = (self.lease.get(), self.ttl / RENEWALS_PER_TTL);
         let election_timeout = member.node().config().election_timeout();
         let limit = interval.max(election_timeout);
@@ -220,7 +220,7 @@ impl Client {
             if sent.elapsed() > seconds(ttl_s) / RENEWALS_PER_TTL {
                 // The grant has waited for a leader, so most of the TTL may seem to be gone.
                 sent = Instant::now();
-                member.lease_keep_alive(id).await?.ok_or(client::Error::Timeout)?;
+                member.lease_keep_alive(id).await?.ok_or(service::Error::Timeout)?;
             }
             Ok((LeaseId::new(id), seconds(ttl_s), sent))
         };
@@ -298,7 +298,7 @@ impl Session {
         let revoke = async move |member: MemberClient| {
             let member = member.with_durability(Durability::Quorum);
             match member.lease_revoke(lease).await {
-                Ok(_) | Err(client::Error::Rejected(Rejected::LeaseNotFound)) => Ok(()),
+                Ok(_) | Err(service::Error::Rejected(Rejected::LeaseNotFound)) => Ok(()),
                 Err(error) => Err(error),
             }
         };
@@ -315,7 +315,7 @@ impl Session {
         call: impl FnOnce(MemberClient) -> F,
     ) -> Result<T, Error>
     where
-        F: Future<Output = Result<T, client::Error>> + Send + 'static,
+        F: Future<Output = Result<T, service::Error>> + Send + 'static,
     {
         self.0.attachment.call(operation, call).await.map_err(|error| match error.kind() {
             ErrorKind::Unavailable(reason) if error.retry() != Retry::OutcomeUnknown => {

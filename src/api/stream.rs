@@ -10,10 +10,10 @@ use super::{
     connection::{Attachment, Connection, MemberClient, Revocable},
     error::Operation,
 };
-use crate::client;
+use crate::service;
 
 /// A stream of one run of the member.
-type MemberStream<T> = BoxStream<'static, Result<T, client::Error>>;
+type MemberStream<T> = BoxStream<'static, Result<T, service::Error>>;
 
 /// A boxed stream that is `Sync`, and can be polled after its end.
 pub(super) struct Boxed<T>(Mutex<BoxStream<'static, T>>);
@@ -84,7 +84,7 @@ impl<T: 'static, F: Fn(MemberClient) -> MemberStream<T>> Subscription<T, F> {
             poll_fn(|context| stream.poll(context, |it, context| it.poll_next_unpin(context)));
         match item.await {
             Ok(Some(Ok(item))) => Ok(Some(item)),
-            Ok(None | Some(Err(client::Error::Stopped))) | Err(_) => {
+            Ok(None | Some(Err(service::Error::Stopped))) | Err(_) => {
                 self.stream = None;
                 Ok(None)
             }

@@ -5,7 +5,7 @@ use std::{fmt, str::Utf8Error, time::Duration};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{client, durability::Durability};
+use crate::{durability::Durability, service};
 
 /// A point in the store's history. A new store is at revision 1, and each write that changes a key
 /// takes a higher one.
@@ -119,8 +119,8 @@ pub struct Header {
 }
 
 impl Header {
-    pub(super) fn from_wire(header: client::Header) -> Self {
-        let client::Header { cluster_id, member_id, revision, raft_term, durability } = header;
+    pub(super) fn from_wire(header: service::Header) -> Self {
+        let service::Header { cluster_id, member_id, revision, raft_term, durability } = header;
         let (member_id, revision) = (MemberId(member_id), Revision(revision));
         Self { cluster_id, member_id, revision, raft_term, durability }
     }

@@ -13,7 +13,7 @@ use super::{
     stream::{Boxed, public_stream, resubscribe_silently},
     types::bytes,
 };
-use crate::client::{
+use crate::service::{
     self,
     list_watch::Update,
     watch::{WatchError, WatchRejection, WatchRequest, WatchUpdate},
@@ -172,7 +172,7 @@ enum WatcherState {
 }
 
 struct MemberWatcher {
-    watcher: client::watch::Watcher,
+    watcher: service::watch::Watcher,
     stopped: BoxFuture<'static, ()>,
 }
 
@@ -306,7 +306,7 @@ public_stream!(ListWatcher, Result<ListUpdate, Error>);
 impl ListUpdate {
     fn from_wire(update: Update) -> Self {
         match update {
-            Update::Listing(client::Listing { revision, kvs }) => Self::Listing {
+            Update::Listing(service::Listing { revision, kvs }) => Self::Listing {
                 revision: Revision::new(revision),
                 kvs: KeyValue::all_from_wire(kvs),
             },

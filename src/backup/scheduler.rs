@@ -30,9 +30,9 @@ use super::{
     policy::{self, Candidate, LEDGER_LEN_MAX, Ledger},
 };
 use crate::{
-    centers::{durability::remote_member_ids, layout::SharedLayout},
-    client::snapshot,
+    centers::member::{durability::remote_member_ids, layout::SharedLayout},
     config::{Backup, Config},
+    service::snapshot,
 };
 
 /// ID of the member RPC that takes a [`Poll`] and returns a [`Report`], both as JSON.

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::{Builder, MemberError, MemberErrorKind};
 use crate::{
-    centers::planning::{deploy, manifest::Manifest},
+    centers::deploy::{manifest::Manifest, rendered},
     config::{Config, input::YamlError},
 };
 
@@ -41,7 +41,7 @@ impl Builder {
             let message = format!("the manifest has no member {name}; it has {}", names.join(", "));
             return Err(MemberError::new(MemberErrorKind::InvalidConfig, message));
         };
-        let config = parse(&deploy::config(manifest, center, member), dir.as_ref());
+        let config = parse(&rendered::config(manifest, center, member), dir.as_ref());
         Ok(Self::with_config(config.expect("a valid manifest renders a valid configuration")))
     }
 
@@ -75,7 +75,7 @@ impl Builder {
 
 /// Parses a configuration file whose relative paths start at `dir`.
 fn parse(text: &str, dir: &Path) -> Result<Config, YamlError> {
-    let mut config = deploy::parse(text)?;
+    let mut config = rendered::parse(text)?;
     let resolve = |path: &mut PathBuf| {
         // An audit log of `-` is standard output.
         if !path.as_os_str().is_empty() && path.as_os_str() != "-" {

@@ -1,5 +1,5 @@
 //! Conversions between protobuf messages and internal types. Validation and semantics live in
-//! `tripod_storage::mvcc` and [`crate::client`].
+//! `tripod_storage::mvcc` and [`crate::service`].
 
 use tripod_storage::{
     KeyValue,

@@ -5,8 +5,8 @@ use tripod_storage::Rejected;
 
 use super::json::put_string;
 use crate::{
-    client,
     net::transport::service::{Cause, ClientVersion, Code, Status},
+    service,
 };
 
 /// First minor version (3.N) of etcd's client that retries on another member when a learner returns
@@ -118,9 +118,9 @@ pub fn json_stream_body(status: &Status) -> Vec<u8> {
     body
 }
 
-impl From<client::Error> for Status {
-    fn from(error: client::Error) -> Self {
-        use client::{DowngradeError, Error, MembershipError};
+impl From<service::Error> for Status {
+    fn from(error: service::Error) -> Self {
+        use service::{DowngradeError, Error, MembershipError};
         let message = error.to_string();
         let cause = match error {
             Error::TooLarge => Some(Cause::RequestTooLarge),
@@ -192,9 +192,9 @@ mod tests {
             ("", Code::Unavailable),
         ] {
             let version = ClientVersion::parse(version.as_bytes());
-            let code_for = |error: client::Error| adapt_for_client(error.into(), version).code;
-            assert_eq!(code_for(client::Error::Learner), want, "{version:?}");
-            assert_eq!(code_for(client::Error::NoLeader), Code::Unavailable, "{version:?}");
+            let code_for = |error: service::Error| adapt_for_client(error.into(), version).code;
+            assert_eq!(code_for(service::Error::Learner), want, "{version:?}");
+            assert_eq!(code_for(service::Error::NoLeader), Code::Unavailable, "{version:?}");
         }
     }
 

@@ -34,7 +34,6 @@ use super::proto::etcdserverpb as pb;
 use crate::{
     audit::AuditLog,
     auth::Credentials,
-    client::{AccessPolicy, Budgeted, Client, Header},
     durability::Durability,
     etcd::error::adapt_for_client,
     metrics::calls::{CallMetrics, InFlightCall, ThreadCallMetrics},
@@ -42,6 +41,7 @@ use crate::{
         CallContext, Code, MethodKind, Services, SharedMessageCounter, Status,
     },
     role::ClientRole,
+    service::{AccessPolicy, Budgeted, Header, Service},
 };
 
 /// Settings of the gRPC services.
@@ -63,9 +63,9 @@ pub struct Rpc {
 
 #[derive(Clone, Debug)]
 struct Shared {
-    client: Client,
+    client: Service,
     /// One client per certificate role if roles are enforced, so that a call need not clone one.
-    role_clients: Vec<Client>,
+    role_clients: Vec<Service>,
     options: Options,
     calls: ThreadCallMetrics,
     slow_log: Rc<RefCell<SlowLogLimiter>>,
@@ -76,7 +76,7 @@ impl Rpc {
     /// Creates the services on top of `client`, without metrics. Callers without credentials are
     /// anonymous.
     #[must_use]
-    pub fn new(client: Client, options: Options) -> Self {
+    pub fn new(client: Service, options: Options) -> Self {
         let client = client.with_caller(Caller::Anonymous);
         let role_client = |role| client.with_policy(AccessPolicy::Role(Some(role)));
         let role_clients = match client.policy() {
@@ -118,7 +118,7 @@ impl Rpc {
 
     /// Returns the underlying client, which acts as the anonymous caller.
     #[must_use]
-    pub fn client(&self) -> &Client {
+    pub fn client(&self) -> &Service {
         &self.shared.client
     }
 }
@@ -170,7 +170,7 @@ impl Services for Rpc {
             let result = if require_leader {
                 tokio::select! {
                     result = call => result,
-                    () = rpc.client.leader_lost() => Err(crate::client::Error::NoLeader.into()),
+                    () = rpc.client.leader_lost() => Err(crate::service::Error::NoLeader.into()),
                 }
             } else {
                 call.await
@@ -249,7 +249,7 @@ impl Shared {
     }
 
     /// Returns the anonymous client that is restricted to the role of the call's certificate.
-    fn shared_client(&self, context: &CallContext) -> &Client {
+    fn shared_client(&self, context: &CallContext) -> &Service {
         if self.role_clients.is_empty() {
             return &self.client;
         }
@@ -259,7 +259,7 @@ impl Shared {
 
     /// Returns a client with the call's identity and durability, or `None` if the shared client
     /// will do. It is boxed to keep the call's future small in that case.
-    async fn client_for_call(&self, context: &CallContext) -> Option<Box<Client>> {
+    async fn client_for_call(&self, context: &CallContext) -> Option<Box<Service>> {
         let client = self.client_for_caller(context).await;
         if context.durability.unwrap_or(self.client.default_durability()) == Durability::Quorum {
             return client;
@@ -271,7 +271,7 @@ impl Shared {
         }))
     }
 
-    async fn client_for_caller(&self, context: &CallContext) -> Option<Box<Client>> {
+    async fn client_for_caller(&self, context: &CallContext) -> Option<Box<Service>> {
         if !self.client.auth_enabled() {
             return self
                 .certificate_caller(context)
@@ -285,10 +285,10 @@ impl Shared {
     /// metadata) while none is known.
     fn admit(&self, method: &Method, context: &CallContext) -> Result<(), Status> {
         if !method.is_allowed_on_learners && self.client.rejects_as_learner() {
-            return Err(crate::client::Error::Learner.into());
+            return Err(crate::service::Error::Learner.into());
         }
         if context.require_leader && self.client.node().live_leader().is_none() {
-            return Err(crate::client::Error::NoLeader.into());
+            return Err(crate::service::Error::NoLeader.into());
         }
         Ok(())
     }

@@ -33,7 +33,6 @@ use prost::Message;
 
 use self::params::Params;
 use crate::{
-    client::prefix_end,
     etcd::{
         error::http_status,
         gateway::{
@@ -42,6 +41,7 @@ use crate::{
         },
     },
     net::transport::service::{CallContext, Cause, Code, HttpBody, Status},
+    service::prefix_end,
 };
 
 /// A request without its body.

@@ -26,16 +26,16 @@ use hyper::{HeaderMap, Method, Request, Response, StatusCode, Uri};
 use tripod_storage::v2::{Error, ErrorCode};
 
 use crate::{
-    client::{Client, v2::V2Service},
     etcd::gateway::form,
     net::transport::service::{HttpBody, Unsent},
     role::ClientRole,
+    service::{Service, v2::V2Service},
 };
 
 /// The v2 API handler. There is one per front-end thread.
 #[derive(Debug)]
 pub struct V2 {
-    client: Client,
+    client: Service,
     service: Arc<V2Service>,
     max_request_bytes: usize,
 }
@@ -88,7 +88,7 @@ fn clean(path: &[u8]) -> Vec<u8> {
 impl V2 {
     /// Creates a handler on top of `client`.
     #[must_use]
-    pub fn new(client: Client, service: Arc<V2Service>, max_request_bytes: usize) -> Self {
+    pub fn new(client: Service, service: Arc<V2Service>, max_request_bytes: usize) -> Self {
         Self { client: client.with_default_durability(), service, max_request_bytes }
     }
 

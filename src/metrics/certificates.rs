@@ -1,9 +1,9 @@
 //! Metric families for certificates and token keys.
 
 use super::text::TextEncoder;
-use crate::{client::Client, net::tls::CertificateStatus};
+use crate::{net::tls::CertificateStatus, service::Service};
 
-pub(super) fn families(text: &mut TextEncoder, client: &Client) {
+pub(super) fn families(text: &mut TextEncoder, client: &Service) {
     let report = client.certificates().report();
     let mut times = |name, help, time: fn(&CertificateStatus) -> Option<i64>| {
         let mut family = text.family(name, "gauge", help);

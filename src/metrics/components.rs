@@ -8,8 +8,8 @@ use tripod_storage::{quota::Quota, version::FORMAT_VERSION_MAX};
 use super::text::TextEncoder;
 use crate::{
     audit::AuditLog,
-    client::{Client, ClientStats, MaintenanceMetrics},
     fs::free_bytes,
+    service::{ClientStats, MaintenanceMetrics, Service},
 };
 
 /// First bucket bound of etcd's disk latency histograms.
@@ -96,7 +96,7 @@ pub(super) fn maintenance(text: &mut TextEncoder, metrics: &MaintenanceMetrics) 
 }
 
 /// Renders what is left before the member rejects requests or stops.
-pub(super) fn headroom(text: &mut TextEncoder, client: &Client) {
+pub(super) fn headroom(text: &mut TextEncoder, client: &Service) {
     let node = client.node();
     let help = "Percentage of a limit that is in use, rounded down.";
     let mut family = text.family("tripod_limit_used_percent", "gauge", help);
@@ -111,7 +111,7 @@ pub(super) fn headroom(text: &mut TextEncoder, client: &Client) {
 }
 
 /// Renders the limits and usage of each quota.
-pub(super) fn quotas(text: &mut TextEncoder, client: &Client) {
+pub(super) fn quotas(text: &mut TextEncoder, client: &Service) {
     let quotas = client.node().state().read().quotas();
     let mut rows = Vec::new();
     for (quota, usage) in &quotas {

@@ -22,8 +22,8 @@ use super::{
 };
 use crate::{
     audit::AuditLog,
-    client::{Client, ClientStats},
     net::transport::service::{MethodKind, RpcType},
+    service::{ClientStats, Service},
     version,
 };
 
@@ -68,7 +68,7 @@ impl HealthCounts {
 #[derive(Clone, Debug)]
 pub struct MetricsSource {
     /// The member's system client.
-    pub client: Client,
+    pub client: Service,
     /// gRPC calls of all threads.
     pub calls: Arc<CallMetrics>,
     /// Health checks of all threads.

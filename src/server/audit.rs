@@ -12,7 +12,7 @@ use hyper::{Request, Response};
 use super::StartError;
 use crate::{
     audit::{AuditLog, Event, ObjectRef, Record, Stage, User},
-    centers::recovery::PATH_PREFIX,
+    centers::protocol::PATH_PREFIX,
     config::Config,
     etcd::v2,
     net::transport::service::{CallContext, HttpBody, HttpHandler},

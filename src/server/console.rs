@@ -11,12 +11,12 @@ use tripod_raft::MemberStatus;
 use super::supervisor::{Recovery, local_raft_report};
 use crate::{
     centers::{
-        assessment::{Assessment, Observation, Observations, assess},
-        history::{History, Sample},
-        recovery::{Build, ClusterReport, MemberReport, PeerContact, Phase},
+        member::history::{History, Sample},
+        protocol::{Build, ClusterReport, MemberReport, PeerContact, Phase},
+        status::{Assessment, Observation, Observations, assess},
     },
-    client::{
-        Client,
+    service::{
+        Service,
         overview::{Overview, Workload},
     },
 };
@@ -56,7 +56,7 @@ impl ConsoleData {
 
     /// Returns everything that a serving member knows. The caller must have authorized the viewer.
     pub(super) async fn full(
-        client: &Client,
+        client: &Service,
         recovery: Option<&Recovery>,
         history: &History,
     ) -> Self {
@@ -83,7 +83,7 @@ impl ConsoleData {
     }
 }
 
-async fn fetch_overview(client: &Client) -> Option<Overview> {
+async fn fetch_overview(client: &Service) -> Option<Overview> {
     client.node().live_leader()?;
     tokio::time::timeout(OVERVIEW_TIMEOUT, client.leader_overview()).await.ok()?.ok()
 }
@@ -113,7 +113,7 @@ fn observe_polled(recovery: &Recovery, cluster: ClusterReport) -> Observations {
 }
 
 /// Derives a report for this member, and for each member that responds to the leader.
-fn observe_membership(client: &Client, overview: Option<&Overview>) -> Observations {
+fn observe_membership(client: &Service, overview: Option<&Overview>) -> Observations {
     let node = client.node();
     let (status, raft) = (node.status(), local_raft_report(node));
     let name = |id: u64| {

@@ -27,8 +27,8 @@ use tripod_storage::{
 };
 
 use crate::{
-    client::{Client, Error, KvHash, compute_kv_hash},
     config::Config,
+    service::{Error, KvHash, Service, compute_kv_hash},
 };
 
 /// Member call kind of hash requests (see [`RaftNode::call_member`]).
@@ -212,7 +212,7 @@ fn mismatched_members(
 }
 
 /// Runs the configured checks while this member is the leader. Returns when it stops.
-pub(super) async fn run(client: Client, checks: Checks) {
+pub(super) async fn run(client: Service, checks: Checks) {
     let Checks { periodic_interval, compaction_interval } = checks;
     let never = Duration::from_secs(u64::from(u32::MAX));
     let next = |interval: Option<Duration>| Instant::now() + interval.unwrap_or(never);
@@ -245,7 +245,7 @@ pub(super) async fn run(client: Client, checks: Checks) {
 
 /// Compares all members at `revision` (0 for the latest) and raises the alarm for those that
 /// differ. Returns whether any peer provided a hash.
-async fn compare(client: &Client, revision: Revision) -> bool {
+async fn compare(client: &Service, revision: Revision) -> bool {
     let local_id = client.identity().member_id;
     // Run a ReadIndex first, so that a deposed leader cannot flag healthy members.
     if client.submitter().read_index().await.is_err() {
@@ -260,7 +260,7 @@ async fn compare(client: &Client, revision: Revision) -> bool {
     !peers.is_empty()
 }
 
-async fn raise_alarm(client: &Client, member_id: NodeId) {
+async fn raise_alarm(client: &Service, member_id: NodeId) {
     let raised = client.set_alarm(AlarmAction::Activate, member_id, AlarmKind::Corrupt).await;
     if let Err(error) = raised {
         tracing::error!(%error, member_id, "failed to raise the CORRUPT alarm");

@@ -5,8 +5,8 @@ use std::time::Duration;
 use tripod_storage::Rejected;
 
 use crate::{
-    client::{Client, Error},
     config::Config,
+    service::{Error, Service},
 };
 
 /// The name of the administrator, and of its role.
@@ -15,7 +15,7 @@ const ROOT: &str = "root";
 const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 
 /// Returns once authentication is enabled, if `config` asks for that. Waits for a quorum.
-pub(super) async fn if_configured(client: &Client, config: &Config) {
+pub(super) async fn if_configured(client: &Service, config: &Config) {
     while config.enable_auth && !client.auth_enabled() {
         match enable(client).await {
             Ok(()) => return tracing::info!("enabled authentication"),
@@ -26,7 +26,7 @@ pub(super) async fn if_configured(client: &Client, config: &Config) {
 }
 
 /// Several members may do this at once, so every step is idempotent.
-async fn enable(client: &Client) -> Result<(), Error> {
+async fn enable(client: &Service) -> Result<(), Error> {
     match client.user_add(ROOT, None).await {
         Ok(_) | Err(Error::Rejected(Rejected::UserExists)) => {}
         Err(error) => return Err(error),

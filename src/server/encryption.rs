@@ -22,9 +22,9 @@ use tripod_storage::command::Put;
 
 use super::{Join, StartError};
 use crate::{
-    client::{Client, Error},
     config::{Config, ConfigError, Orchestrator},
     encryption::{KeyFile, ValueError, WriteKey, records},
+    service::{Error, Service},
 };
 
 /// The prefix of the cluster's private keys and of the encryption records.
@@ -97,7 +97,7 @@ fn resolve(path: &Path) -> PathBuf {
 /// Starts to follow the key file. With the Kubernetes API, also waits until this member can read the
 /// cluster's private keys and write with the right key. The store serves in the meantime.
 pub(super) async fn start(
-    client: &Client,
+    client: &Service,
     config: &Config,
     progress: &tokio::sync::watch::Sender<super::State>,
 ) -> Result<(), StartError> {
@@ -151,7 +151,7 @@ pub(super) async fn start(
 }
 
 /// Returns `true` if the Kubernetes API can start, or `false` after a step toward that.
-async fn prepare(client: &Client, has_file: bool) -> Result<bool, Failure> {
+async fn prepare(client: &Service, has_file: bool) -> Result<bool, Failure> {
     let (state, mut kvs) = (client.encryption(), client.list(CLUSTER_PREFIX).await?.kvs);
     let (write_key, report, keys) = (WriteKey::find(&kvs), state.report(), state.keys());
     *state.write_key.lock() = write_key;

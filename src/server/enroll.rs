@@ -10,7 +10,7 @@ use tokio::{sync::watch, time::sleep};
 
 use super::{JoinError, StartError, State, join::Joined, security};
 use crate::{
-    centers::recovery::{RecoveryClient, RequestError},
+    centers::protocol::{RecoveryClient, RequestError},
     config::{Config, Urls},
 };
 

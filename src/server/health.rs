@@ -6,10 +6,10 @@ use futures::future::LocalBoxFuture;
 use tripod_storage::command::AlarmKind;
 
 use crate::{
-    client::Client,
     etcd::{gateway::HealthSource, proto::etcdserverpb::AlarmType},
     metrics::HealthCounts,
     net::transport::service::{Code, Status},
+    service::Service,
 };
 
 /// Timeout for a health check read. Matches etcd's default request timeout.
@@ -18,12 +18,12 @@ const READ_TIMEOUT: Duration = Duration::from_secs(7);
 /// Implements [`HealthSource`] for a member.
 #[derive(Debug)]
 pub(super) struct Health {
-    client: Client,
+    client: Service,
     counts: Arc<HealthCounts>,
 }
 
 impl Health {
-    pub(super) fn new(client: Client, counts: Arc<HealthCounts>) -> Self {
+    pub(super) fn new(client: Service, counts: Arc<HealthCounts>) -> Self {
         Self { client, counts }
     }
 

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::{client::Client, config::AutoCompaction, server::compactor::Compactor};
+use crate::{config::AutoCompaction, server::compactor::Compactor, service::Service};
 
 /// Interval between checks for compacted history that is held.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs automatic compaction while this member is the leader. Returns when the member stops.
-pub(super) async fn compact(client: Client, retention: AutoCompaction) {
+pub(super) async fn compact(client: Service, retention: AutoCompaction) {
     let started = Instant::now();
     let mut compactor = Compactor::new(retention, started.elapsed());
     let mut ticks = interval(compactor.interval());
@@ -35,7 +35,7 @@ pub(super) async fn compact(client: Client, retention: AutoCompaction) {
 }
 
 /// Releases compacted history once the remote site has it. Returns when the member stops.
-pub(super) async fn release_history(client: Client) {
+pub(super) async fn release_history(client: Service) {
     let mut was_held = false;
     while !client.node().is_stopped() {
         tokio::time::sleep(RELEASE_INTERVAL).await;

@@ -13,8 +13,8 @@ use tripod_storage::disk::{DirDisk, Disk, FileCursor};
 
 use super::{StartError, dirs, join::Joined};
 use crate::{
-    client::Identity,
     config::{Config, Urls, member_id},
+    service::Identity,
 };
 
 /// Name of the identity file in the member directory.

@@ -8,8 +8,10 @@ use tripod_raft::{LinkTest, MemberStatus, RaftNode, Status};
 
 use super::Member;
 use crate::centers::{
-    durability::lagging_ack_set, layout::SharedLayout, planning::preference::rank,
-    reachability::keeping_remote_site,
+    member::{
+        durability::lagging_ack_set, layout::SharedLayout, reachability::keeping_remote_site,
+    },
+    rules::preference::rank,
 };
 
 /// Interval between the leader's comparisons with the other voters.

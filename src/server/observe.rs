@@ -10,8 +10,7 @@ use super::{
     thread_local_client,
 };
 use crate::{
-    centers::history::History,
-    client::Client,
+    centers::member::history::History,
     config::{Config, MetricsLevel},
     etcd::{
         descriptors::Descriptors,
@@ -19,14 +18,14 @@ use crate::{
     },
     metrics::{HealthCounts, MetricsSource, calls::CallMetrics},
     net::{
-        frontend,
-        frontend::{Frontend, FrontendHandle, Handlers, ListenerConfig, Protocols},
+        frontend::{self, Frontend, FrontendHandle, Handlers, ListenerConfig, Protocols},
         tls::Inventory,
         transport::{
             connection::{Http1Limits, Http2},
             service::NoServices,
         },
     },
+    service::Service,
 };
 
 /// Connection limit across all metrics listeners, which serve only scrapers and probes.
@@ -34,7 +33,7 @@ const CONNECTIONS_MAX: usize = 1024;
 const READS_MAX: usize = 32;
 
 /// Creates the metrics source that a member's threads share.
-pub(super) fn source(client: Client, config: &Config) -> MetricsSource {
+pub(super) fn source(client: Service, config: &Config) -> MetricsSource {
     let connections = Arc::clone(&client.usage().connections);
     MetricsSource {
         client,
@@ -158,7 +157,7 @@ pub(super) fn bind(
 /// Serves the metrics URLs on a dedicated thread, even without a quorum.
 pub(super) fn serve(
     bound: frontend::BoundFrontend,
-    base: Client,
+    base: Service,
     diagnostics: Diagnostics,
     config: &Config,
 ) -> Result<FrontendHandle, StartError> {

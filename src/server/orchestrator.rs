@@ -40,11 +40,7 @@ use tripod_control_plane::{
 use super::{StartError, thread_local_client};
 use crate::{
     audit::AuditLog,
-    centers::lost,
-    client::{
-        Client,
-        overview::{KubernetesState, Workload},
-    },
+    centers::member::lost,
     config::{Config, Orchestrator},
     etcd::gateway::{BrowserAccess, is_browser},
     net::{
@@ -58,6 +54,10 @@ use crate::{
             limits::Limits,
             service::{CallContext, HttpBody, HttpHandler, LongRunning, NoServices},
         },
+    },
+    service::{
+        Service,
+        overview::{KubernetesState, Workload},
     },
 };
 
@@ -82,7 +82,7 @@ impl OrchestratorHandle {
     }
 
     /// Returns in-process access to Kubernetes objects.
-    pub(super) fn registry(&self, client: &Client) -> Registry {
+    pub(super) fn registry(&self, client: &Service) -> Registry {
         self.host.with_client(client).registry().clone()
     }
 
@@ -108,13 +108,13 @@ impl OrchestratorHandle {
 #[derive(Clone)]
 struct Host {
     control_plane: ControlPlane,
-    client: Client,
+    client: Service,
     quota_bytes: Option<u64>,
 }
 
 impl Host {
     /// Returns the control plane on top of `client`, which should be local to the calling thread.
-    fn with_client(&self, client: &Client) -> ControlPlane {
+    fn with_client(&self, client: &Service) -> ControlPlane {
         self.control_plane.with_store(Arc::new(StoreClient::new(client, self.quota_bytes)))
     }
 
@@ -195,7 +195,7 @@ fn start_error(action: &str, reason: impl std::fmt::Display) -> StartError {
 ///
 /// `custom` holds the embedding application's controllers, which run alongside the built-in ones.
 pub(super) async fn start(
-    client: &Client,
+    client: &Service,
     config: &Config,
     custom: Vec<ControllerFactory>,
     audit_log: AuditLog,

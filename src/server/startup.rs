@@ -21,19 +21,21 @@ use super::{
     leadership, observe, peers, store,
 };
 use crate::{
-    auth,
-    auth::AuthService,
+    auth::{self, AuthService},
     backup::Scheduler,
-    centers,
-    centers::{durability, history, history::History, layout::SharedLayout},
-    client::{
-        Client, Identity, LeaseService, Limits, overview, v2::V2Service,
-        watch::dispatcher::Dispatcher,
+    centers::{
+        self,
+        member::{
+            durability,
+            history::{self, History},
+            layout::SharedLayout,
+        },
     },
     config::{Config, member_id},
-    net::{
-        peer,
-        peer::{PeerSecurity, TcpTransport},
+    net::peer::{self, PeerSecurity, TcpTransport},
+    service::{
+        Identity, LeaseService, Limits, Service, overview, v2::V2Service,
+        watch::dispatcher::Dispatcher,
     },
 };
 
@@ -127,7 +129,7 @@ impl StartingMember {
         };
         let submitter = node.submitter();
         let dispatcher = Dispatcher::new(node.clone(), config.memory_share(16));
-        let client = Client::new(
+        let client = Service::new(
             node.clone(),
             submitter,
             identity,
@@ -147,8 +149,13 @@ impl StartingMember {
         super::scrub::register_handler(&node);
         let checks = corruption::Checks::from_config(config);
         let learners = named_peers(config, &config.initial_learners);
-        let centers =
-            centers::run(&node, client.identity().member_id, config, learners, layout.clone());
+        let centers = centers::member::run(
+            &node,
+            client.identity().member_id,
+            config,
+            learners,
+            layout.clone(),
+        );
         let task_client = client.clone();
         durability::register_handler(&node);
         overview::register_handler(&node);

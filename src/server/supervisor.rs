@@ -2,7 +2,7 @@
 //!
 //! The supervisor outlives the [`Member`], which it stops when the member is fenced and starts again
 //! in a new epoch. While no member serves, a standby front end answers the
-//! [recovery API](crate::centers::recovery) on the client port.
+//! [recovery API](crate::centers::protocol) on the client port.
 //!
 //! ```text
 //! waiting --> starting --> serving
@@ -42,11 +42,11 @@ use tripod_storage::{apply::StateMachine, engine::Engine};
 use super::{Dependencies, Member, StartError, State};
 use crate::{
     centers::{
-        planning::{
+        protocol::{MemberReport, Phase},
+        rules::{
             promotion::{Sites, may_start},
             repair::is_outdated,
         },
-        recovery::{MemberReport, Phase},
     },
     config::Config,
     net::frontend::FrontendHandle,

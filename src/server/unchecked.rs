@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tripod_raft::RaftNode;
 use tripod_storage::disk::create_private_file;
 
-use crate::{client::snapshot, fs::rename_synced};
+use crate::{fs::rename_synced, service::snapshot};
 
 /// Starts the names of the copies in the member directory.
 const PREFIX: &str = "unchecked-";

@@ -4,7 +4,7 @@ use std::{fs, path::Path, process::Command, time::UNIX_EPOCH};
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use tripod::centers::recovery::Phase;
+use tripod::centers::protocol::Phase;
 use tripod_test_support::{
     deployment::{Deployment, center},
     port::Port,

@@ -10,7 +10,7 @@ use std::{fs, net::SocketAddr, time::Duration};
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use tripod::centers::planning::deploy;
+use tripod::centers::deploy::rendered;
 use tripod_test_support::{
     deployment::{Deployment, center},
     http::Http,
@@ -81,7 +81,7 @@ fn restart_all(deployment: &mut Deployment, edit: impl Fn(String) -> String) -> 
 }
 
 fn api_address(deployment: &Deployment, name: &str) -> SocketAddr {
-    (deployment.address(name), deploy::KUBERNETES_PORT).into()
+    (deployment.address(name), rendered::KUBERNETES_PORT).into()
 }
 
 fn http_client(deployment: &Deployment, name: &str) -> Http {

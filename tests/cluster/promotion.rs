@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use sites::{ALL, EAST, PROMOTE, Sites, TIMEOUT, WEST};
 use tripod::{
-    centers::recovery::{Action, Decision, Phase, RecoveryClient, RequestError, Voter},
+    centers::protocol::{Action, Decision, Phase, RecoveryClient, RequestError, Voter},
     net::tls::{Connector, Settings, Trust},
 };
 use tripod_test_support::{recovery::is_settled, wait::eventually_blocking};

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, TcpStream};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use tripod::centers::planning::{deploy, manifest::Manifest};
+use tripod::centers::deploy::{manifest::Manifest, rendered};
 use tripod_test_support::{
     cluster::START_TIMEOUT,
     deployment::{Deployment, center},
@@ -70,7 +70,7 @@ fn render_and_start(document: &Value) -> Result<()> {
     };
     eventually_blocking("a put", START_TIMEOUT, || run(&mut ctl("ctl put key value")))?;
     for (_, member) in manifest.members() {
-        let endpoint = deploy::client_url(&manifest, member);
+        let endpoint = rendered::client_url(&manifest, member);
         eventually_blocking(&endpoint, START_TIMEOUT, || {
             let output =
                 run(ctl("ctl get key --consistency=s").env("ETCDCTL_ENDPOINTS", &endpoint))?;
@@ -88,7 +88,7 @@ fn render_and_start(document: &Value) -> Result<()> {
                 }
             }
             if manifest.kubernetes {
-                TcpStream::connect((member.address, deploy::KUBERNETES_PORT))?;
+                TcpStream::connect((member.address, rendered::KUBERNETES_PORT))?;
                 let kubeconfig =
                     deployment.path(&member.name).join("data/kubernetes/admin.kubeconfig");
                 ensure!(kubeconfig.is_file(), "the node agent's kubeconfig is missing");

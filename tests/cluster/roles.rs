@@ -12,7 +12,7 @@ use tokio::{
 };
 use tokio_tungstenite::{client_async, tungstenite::Message};
 use tripod::{
-    centers::planning::deploy::{CA_FILE, CERT_FILE, CLIENT_PORT, KEY_FILE, PEER_PORT},
+    centers::deploy::rendered::{CA_FILE, CERT_FILE, CLIENT_PORT, KEY_FILE, PEER_PORT},
     net::{
         peer::{PeerTimeouts, PeerTls, TcpTransport},
         tls::{CertificateAuthority, Connector, Settings, Subject},

@@ -11,7 +11,7 @@
 mod tests;
 
 use stateright::{Model, Property};
-use tripod::centers::{planning::durability::next_ack_set, recovery::MemberReport};
+use tripod::centers::{protocol::MemberReport, rules::durability::next_ack_set};
 
 use crate::{
     check::Checkable,

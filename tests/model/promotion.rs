@@ -14,11 +14,11 @@ use std::sync::Arc;
 
 use stateright::{Model, Property};
 use tripod::centers::{
-    planning::{
+    protocol::{Decision, MemberReport},
+    rules::{
         promotion::{may_start, next_epoch},
         repair::check_epoch,
     },
-    recovery::{Decision, MemberReport},
 };
 
 use self::state::{Cluster, Member, Payload, REMOTE_MEMBERS, SURVIVOR, State};

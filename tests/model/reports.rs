@@ -1,8 +1,8 @@
 //! Builds the inputs of the real promotion rules from the state of a model.
 
 use tripod::centers::{
-    planning::promotion::{Sites, check_remote, decide},
-    recovery::{Decision, MemberReport},
+    protocol::{Decision, MemberReport},
+    rules::promotion::{Sites, check_remote, decide},
 };
 use tripod_raft::{LogPosition, LogSummary};
 

@@ -5,12 +5,8 @@
 
 use stateright::{Model, Property};
 use tripod::centers::{
-    planning::{
-        durability::next_ack_set,
-        promotion::Sites,
-        switchover::{Primary, may_promote_primary},
-    },
-    recovery::MemberReport,
+    protocol::{MemberReport, Primary},
+    rules::{durability::next_ack_set, promotion::Sites, switchover::may_promote_primary},
 };
 use tripod_raft::LogSummary;
 

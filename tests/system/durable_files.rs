@@ -50,6 +50,6 @@ fn render_syncs_its_files_before_it_reports_success() -> Result<()> {
     let dir = tempfile::tempdir()?;
     fs::copy(repository().join("examples/three-center/city.yaml"), dir.path().join("city.yaml"))?;
     let calls = trace(dir.path(), &["center", "render", "city.yaml", "--out", "deploy"])?;
-    check_durable(&calls, "deploy/p1", tripod::centers::planning::deploy::CONFIG_FILE)?;
+    check_durable(&calls, "deploy/p1", tripod::centers::deploy::rendered::CONFIG_FILE)?;
     check_durable(&calls, "deploy", "manifest.yaml")
 }

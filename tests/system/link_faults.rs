@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use tripod::centers::planning::preference::STABLE_MIN;
+use tripod::centers::rules::preference::STABLE_MIN;
 use tripod_test_support::{
     cluster::{Cluster, Options},
     namespaces::{self, NetNs, PacketLoss},

@@ -14,7 +14,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use tripod::centers::recovery::{MemberReport, Phase};
+use tripod::centers::protocol::{MemberReport, Phase};
 use tripod_test_support::{
     consistency::sleep_between,
     namespaces,

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 
 use super::*;
-use crate::{api::cluster::LeaderState, client::watch::mailbox::MAILBOX_DELIVERIES_MAX};
+use crate::{api::cluster::LeaderState, service::watch::mailbox::MAILBOX_DELIVERIES_MAX};
 
 #[tokio::test]
 async fn ranges_select_and_order_keys() {

@@ -29,7 +29,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use tripod::centers::planning::{deploy, lifetime::Lifetime, manifest::Manifest, plan::Plan};
+use tripod::centers::deploy::{lifetime::Lifetime, manifest::Manifest, plan::Plan, rendered};
 
 use self::lab::{control, drill, local_cluster};
 pub(crate) use self::{health::StatusArgs, render::INCOMPLETE_FILE};
@@ -186,14 +186,14 @@ pub(crate) fn deployment_dir(dir: Option<&Path>) -> Option<&Path> {
     // An invalid manifest is reported by the command.
     let is_other_cluster = |listed: String| {
         render::load_manifest(default).is_ok_and(|manifest| {
-            let own = deploy::endpoints(&manifest);
+            let own = rendered::endpoints(&manifest);
             !listed
                 .split(',')
                 .any(|it| own.iter().any(|url| url == it || url.ends_with(&format!("/{it}"))))
         })
     };
     let is_meant = || {
-        default.join(deploy::MANIFEST_FILE).exists()
+        default.join(rendered::MANIFEST_FILE).exists()
             && !std::env::var("ETCDCTL_ENDPOINTS").is_ok_and(is_other_cluster)
     };
     dir.or_else(|| is_meant().then_some(default))

@@ -18,7 +18,7 @@ use std::{
 use anyhow::{Context as _, bail};
 use time::OffsetDateTime;
 use tripod::{
-    centers::planning::{deploy::MANIFEST_FILE, lifetime::Lifetime, manifest::CA_DIR},
+    centers::deploy::{lifetime::Lifetime, manifest::CA_DIR, rendered::MANIFEST_FILE},
     fs::replace_file,
     net::tls::{CertInfo, CertificateAuthority, Subject, read_cert_info, revoked_serials},
 };

@@ -24,13 +24,15 @@ use tripod::{config::duration, etcd::proto::etcdserverpb::AlarmType};
 use tripod_storage::Rejected;
 
 use self::{follower::Follower, source::Source, target::Target};
-use crate::output::print_progress;
-use crate::remote::{
-    self,
-    client::Client,
-    discover,
-    error::{Error, ErrorKind},
-    flags::GlobalFlags,
+use crate::{
+    output::print_progress,
+    remote::{
+        self,
+        client::Client,
+        discover,
+        error::{Error, ErrorKind},
+        flags::GlobalFlags,
+    },
 };
 
 /// Minimum interval between lines of progress, and the one at which an unchanged line is repeated.
@@ -277,7 +279,7 @@ impl Migration {
             Rejected::PermissionDenied.to_string(),
             Rejected::AuthFailed.to_string(),
             Rejected::NoSpace.to_string(),
-            tripod::client::Error::TooLarge.to_string(),
+            tripod::service::Error::TooLarge.to_string(),
         ];
         error.downcast_ref::<Error>().is_some_and(|error| {
             let lacks_user = error.kind == ErrorKind::Token && self.source_flags.user.is_empty();

@@ -126,7 +126,7 @@ impl RemoteClient {
         prefix: &str,
     ) -> anyhow::Result<Vec<(tripod::Bytes, tripod::Bytes)>> {
         let (key, range_end) =
-            (prefix.to_owned().into(), tripod::client::prefix_end(prefix.as_bytes()));
+            (prefix.to_owned().into(), tripod::service::prefix_end(prefix.as_bytes()));
         let request = RangeRequest { key, range_end, ..RangeRequest::default() };
         let response = self.client.call(Retry::Allowed, &request).await?;
         Ok(response.kvs.into_iter().map(|pair| (pair.key, pair.value)).collect())

@@ -4,14 +4,14 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use tripod_storage::auth::{PasswordHash, Permission};
 
 use super::{super::proto::authpb, header, pb};
-use crate::{client::Client, net::transport::service::Status};
+use crate::{net::transport::service::Status, service::Service};
 
 /// Defines handlers whose response contains only a header.
 macro_rules! header_only_handlers {
     ($($(#[$doc:meta])* $name:ident($request:ident: $Request:ident) -> $Response:ident = |$client:ident| $call:expr;)*) => {
         $($(#[$doc])*
         pub(super) async fn $name(
-            $client: &Client,
+            $client: &Service,
             $request: pb::$Request,
             size: usize,
         ) -> Result<pb::$Response, Status> {
@@ -51,7 +51,7 @@ header_only_handlers! {
 
 /// A password takes precedence over a hash. Without a password, the hash is stored as is.
 pub(super) async fn user_change_password(
-    client: &Client,
+    client: &Service,
     request: pb::AuthUserChangePasswordRequest,
     size: usize,
 ) -> Result<pb::AuthUserChangePasswordResponse, Status> {
@@ -66,7 +66,7 @@ pub(super) async fn user_change_password(
 }
 
 pub(super) async fn status(
-    client: &Client,
+    client: &Service,
     _request: pb::AuthStatusRequest,
     _size: usize,
 ) -> Result<pb::AuthStatusResponse, Status> {
@@ -79,7 +79,7 @@ pub(super) async fn status(
 }
 
 pub(super) async fn authenticate(
-    client: &Client,
+    client: &Service,
     request: pb::AuthenticateRequest,
     _size: usize,
 ) -> Result<pb::AuthenticateResponse, Status> {
@@ -88,7 +88,7 @@ pub(super) async fn authenticate(
 }
 
 pub(super) async fn user_get(
-    client: &Client,
+    client: &Service,
     request: pb::AuthUserGetRequest,
     size: usize,
 ) -> Result<pb::AuthUserGetResponse, Status> {
@@ -98,7 +98,7 @@ pub(super) async fn user_get(
 }
 
 pub(super) async fn user_list(
-    client: &Client,
+    client: &Service,
     _request: pb::AuthUserListRequest,
     _size: usize,
 ) -> Result<pb::AuthUserListResponse, Status> {
@@ -107,7 +107,7 @@ pub(super) async fn user_list(
 }
 
 pub(super) async fn role_get(
-    client: &Client,
+    client: &Service,
     request: pb::AuthRoleGetRequest,
     size: usize,
 ) -> Result<pb::AuthRoleGetResponse, Status> {
@@ -118,7 +118,7 @@ pub(super) async fn role_get(
 }
 
 pub(super) async fn role_list(
-    client: &Client,
+    client: &Service,
     _request: pb::AuthRoleListRequest,
     _size: usize,
 ) -> Result<pb::AuthRoleListResponse, Status> {

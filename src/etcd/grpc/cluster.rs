@@ -2,8 +2,8 @@
 
 use super::{header, pb};
 use crate::{
-    client::{Client, Header, MemberInfo},
     net::transport::service::Status,
+    service::{Header, MemberInfo, Service},
 };
 
 /// As in etcd, the headers of cluster responses carry no revision.
@@ -28,7 +28,7 @@ fn members(infos: Vec<MemberInfo>) -> Vec<pb::Member> {
 }
 
 pub(super) async fn list(
-    client: &Client,
+    client: &Service,
     request: pb::MemberListRequest,
     _size: usize,
 ) -> Result<pb::MemberListResponse, Status> {
@@ -37,7 +37,7 @@ pub(super) async fn list(
 }
 
 pub(super) async fn add(
-    client: &Client,
+    client: &Service,
     request: pb::MemberAddRequest,
     _size: usize,
 ) -> Result<pb::MemberAddResponse, Status> {
@@ -50,7 +50,7 @@ pub(super) async fn add(
 }
 
 pub(super) async fn remove(
-    client: &Client,
+    client: &Service,
     request: pb::MemberRemoveRequest,
     _size: usize,
 ) -> Result<pb::MemberRemoveResponse, Status> {
@@ -59,7 +59,7 @@ pub(super) async fn remove(
 }
 
 pub(super) async fn update(
-    client: &Client,
+    client: &Service,
     request: pb::MemberUpdateRequest,
     _size: usize,
 ) -> Result<pb::MemberUpdateResponse, Status> {
@@ -68,7 +68,7 @@ pub(super) async fn update(
 }
 
 pub(super) async fn promote(
-    client: &Client,
+    client: &Service,
     request: pb::MemberPromoteRequest,
     _size: usize,
 ) -> Result<pb::MemberPromoteResponse, Status> {

@@ -7,7 +7,6 @@ use tokio::sync::mpsc;
 
 use super::{Shared, decode, encode, header, lock::concurrency_status};
 use crate::{
-    client::{Client, Header, LeaderKey},
     etcd::{
         convert,
         proto::{
@@ -22,6 +21,7 @@ use crate::{
         service::{CallContext, Code, Status},
         unsent::Permit,
     },
+    service::{Header, LeaderKey, Service},
 };
 
 /// An upper bound on the size of a `LeaderResponse` without its key and value.
@@ -30,7 +30,7 @@ const OVERHEAD_BYTES: usize = 128;
 const REREAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn campaign(
-    client: &Client,
+    client: &Service,
     request: CampaignRequest,
     _size: usize,
 ) -> Result<CampaignResponse, Status> {
@@ -42,7 +42,7 @@ pub(super) async fn campaign(
 }
 
 pub(super) async fn proclaim(
-    client: &Client,
+    client: &Service,
     request: ProclaimRequest,
     _size: usize,
 ) -> Result<ProclaimResponse, Status> {
@@ -52,7 +52,7 @@ pub(super) async fn proclaim(
 }
 
 pub(super) async fn leader(
-    client: &Client,
+    client: &Service,
     request: LeaderRequest,
     _size: usize,
 ) -> Result<LeaderResponse, Status> {
@@ -61,7 +61,7 @@ pub(super) async fn leader(
 }
 
 pub(super) async fn resign(
-    client: &Client,
+    client: &Service,
     request: ResignRequest,
     _size: usize,
 ) -> Result<ResignResponse, Status> {

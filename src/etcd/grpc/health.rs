@@ -12,18 +12,18 @@ use tokio::{sync::mpsc, time::sleep};
 
 use super::{Shared, decode, encode, reflection};
 use crate::{
-    client::Client,
     etcd::proto::health::{
         HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus,
     },
     net::transport::service::{CallContext, Code, Status},
+    service::Service,
 };
 
 /// Polling interval of a health watch: short enough to track leadership, and cheap even with a
 /// thousand watchers.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
-fn serving_status(client: &Client) -> ServingStatus {
+fn serving_status(client: &Service) -> ServingStatus {
     let node = client.node();
     if node.is_stopped() || node.live_leader().is_none() {
         ServingStatus::NotServing
@@ -41,7 +41,7 @@ fn health_response(status: ServingStatus) -> HealthCheckResponse {
 }
 
 pub(super) async fn check(
-    client: &Client,
+    client: &Service,
     request: HealthCheckRequest,
     _size: usize,
 ) -> Result<HealthCheckResponse, Status> {

@@ -18,10 +18,9 @@ use super::{
     super::proto::etcdserverpb::request_op, Shared, decode, decode_error, encode, header, pb,
 };
 use crate::{
-    client,
-    client::{Budgeted, Client},
     etcd::convert,
     net::transport::service::{CallContext, Code, Status},
+    service::{self, Budgeted, Service},
 };
 
 /// Maximum number of comparisons and operations of a transaction and all nested ones, unless
@@ -29,7 +28,7 @@ use crate::{
 const TXN_ITEMS_MAX: usize = 1 << 15;
 
 pub(super) async fn range(
-    client: &Client,
+    client: &Service,
     request: pb::RangeRequest,
     _size: usize,
 ) -> Result<Budgeted<pb::RangeResponse>, Status> {
@@ -50,7 +49,7 @@ pub(super) async fn range_stream(
     drop(requests);
     let request: pb::RangeRequest = decode(request)?;
     let (serializable, range) = (request.serializable, convert::range(request));
-    validate::range(&range).map_err(client::Error::from)?;
+    validate::range(&range).map_err(service::Error::from)?;
     let unsupported = |what| {
         Err(Status::new(Code::Unimplemented, format!("RangeStream does not support {what}")))
     };
@@ -85,7 +84,7 @@ pub(super) async fn range_stream(
 
 /// Not an `async fn`, whose future would hold one more copy of the request.
 pub(super) fn put(
-    client: &Client,
+    client: &Service,
     request: pb::PutRequest,
     _size: usize,
 ) -> impl Future<Output = Result<pb::PutResponse, Status>> {
@@ -96,7 +95,7 @@ pub(super) fn put(
 }
 
 pub(super) async fn delete_range(
-    client: &Client,
+    client: &Service,
     request: pb::DeleteRangeRequest,
     _size: usize,
 ) -> Result<Budgeted<pb::DeleteRangeResponse>, Status> {
@@ -135,7 +134,7 @@ fn is_excessive(txn: &[u8], levels: usize, left: &mut usize) -> bool {
 fn decode_txn(request: Bytes, max_txn_ops: usize) -> Result<pb::TxnRequest, Status> {
     let items_max = TXN_ITEMS_MAX.max(max_txn_ops.saturating_mul(3));
     let check = || match is_excessive(&request, TXN_DEPTH_MAX, &mut { items_max }) {
-        true => Err(Status::from(client::Error::Invalid(ValidationError::TooManyOps))),
+        true => Err(Status::from(service::Error::Invalid(ValidationError::TooManyOps))),
         false => Ok(()),
     };
     // An item can have two bytes, and takes over a hundred once it is decoded.
@@ -146,7 +145,7 @@ fn decode_txn(request: Bytes, max_txn_ops: usize) -> Result<pb::TxnRequest, Stat
 }
 
 pub(super) async fn txn(
-    client: &Client,
+    client: &Service,
     request: Bytes,
     size: usize,
 ) -> Result<Budgeted<pb::TxnResponse>, Status> {
@@ -160,7 +159,7 @@ pub(super) async fn txn(
 }
 
 pub(super) async fn compact(
-    client: &Client,
+    client: &Service,
     request: pb::CompactionRequest,
     _size: usize,
 ) -> Result<pb::CompactionResponse, Status> {

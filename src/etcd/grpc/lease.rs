@@ -8,12 +8,12 @@ use tokio::sync::mpsc;
 
 use super::{Shared, decode, encode, header, pb};
 use crate::{
-    client::Client,
     net::transport::service::{CallContext, Status},
+    service::Service,
 };
 
 pub(super) async fn grant(
-    client: &Client,
+    client: &Service,
     request: pb::LeaseGrantRequest,
     _size: usize,
 ) -> Result<pb::LeaseGrantResponse, Status> {
@@ -22,7 +22,7 @@ pub(super) async fn grant(
 }
 
 pub(super) async fn revoke(
-    client: &Client,
+    client: &Service,
     request: pb::LeaseRevokeRequest,
     _size: usize,
 ) -> Result<pb::LeaseRevokeResponse, Status> {
@@ -31,7 +31,7 @@ pub(super) async fn revoke(
 }
 
 pub(super) async fn time_to_live(
-    client: &Client,
+    client: &Service,
     request: pb::LeaseTimeToLiveRequest,
     _size: usize,
 ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
@@ -55,7 +55,7 @@ pub(super) async fn time_to_live(
 }
 
 pub(super) async fn leases(
-    client: &Client,
+    client: &Service,
     _request: pb::LeaseLeasesRequest,
     _size: usize,
 ) -> Result<pb::LeaseLeasesResponse, Status> {

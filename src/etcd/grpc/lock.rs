@@ -4,21 +4,20 @@ use tripod_storage::Rejected;
 
 use super::header;
 use crate::{
-    client,
-    client::Client,
     etcd::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse},
     net::transport::service::{Code, Status},
+    service::{self, Service},
 };
 
 /// Converts a lock or election error. etcd implements these services as clients of its own server
 /// and forwards only the message, so the code is always `Unknown`. Errors raised before the call
 /// reaches the service keep their code, and so do those of quotas, which etcd does not have.
-pub(super) fn concurrency_status(error: client::Error) -> Status {
+pub(super) fn concurrency_status(error: service::Error) -> Status {
     match error {
-        client::Error::Learner
-        | client::Error::RateQuota { .. }
-        | client::Error::TooManyLeases { .. }
-        | client::Error::Rejected(
+        service::Error::Learner
+        | service::Error::RateQuota { .. }
+        | service::Error::TooManyLeases { .. }
+        | service::Error::Rejected(
             Rejected::ByteQuota { .. } | Rejected::KeyQuota { .. } | Rejected::SpaceReserved,
         ) => error.into(),
         error => Status::new(Code::Unknown, error.to_string()),
@@ -26,7 +25,7 @@ pub(super) fn concurrency_status(error: client::Error) -> Status {
 }
 
 pub(super) async fn lock(
-    client: &Client,
+    client: &Service,
     request: LockRequest,
     _size: usize,
 ) -> Result<LockResponse, Status> {
@@ -36,7 +35,7 @@ pub(super) async fn lock(
 }
 
 pub(super) async fn unlock(
-    client: &Client,
+    client: &Service,
     request: UnlockRequest,
     _size: usize,
 ) -> Result<UnlockResponse, Status> {

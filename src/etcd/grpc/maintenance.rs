@@ -16,11 +16,11 @@ use tripod_storage::{
 
 use super::{Shared, decode, encode, header, pb};
 use crate::{
-    client::{
-        Client,
+    net::transport::service::{CallContext, Code, Status},
+    service::{
+        Service,
         overview::{MemberOverview, Workload},
     },
-    net::transport::service::{CallContext, Code, Status},
     version,
 };
 
@@ -28,7 +28,7 @@ use crate::{
 const BLOB_BYTES: usize = 32 << 10;
 
 pub(super) async fn status(
-    client: &Client,
+    client: &Service,
     _request: pb::StatusRequest,
     _size: usize,
 ) -> Result<pb::StatusResponse, Status> {
@@ -65,7 +65,7 @@ pub(super) async fn status(
 }
 
 pub(super) async fn overview(
-    client: &Client,
+    client: &Service,
     _request: pb::OverviewRequest,
     _size: usize,
 ) -> Result<pb::OverviewResponse, Status> {
@@ -95,7 +95,7 @@ pub(super) async fn overview(
 }
 
 pub(super) async fn quota_set(
-    client: &Client,
+    client: &Service,
     request: pb::QuotaSetRequest,
     _size: usize,
 ) -> Result<pb::QuotaSetResponse, Status> {
@@ -107,14 +107,14 @@ pub(super) async fn quota_set(
         Quota::User { name: user, requests_per_s_max: max_requests_per_second }
     } else {
         let reason = "a prefix has limits of bytes and keys, and a user one of requests".to_owned();
-        return Err(crate::client::Error::from(Rejected::InvalidQuota { reason }).into());
+        return Err(crate::service::Error::from(Rejected::InvalidQuota { reason }).into());
     };
     let (head, ()) = client.set_quota(quota).await?;
     Ok(pb::QuotaSetResponse { header: header(head) })
 }
 
 pub(super) async fn quota_list(
-    client: &Client,
+    client: &Service,
     _request: pb::QuotaListRequest,
     _size: usize,
 ) -> Result<pb::QuotaListResponse, Status> {
@@ -139,7 +139,7 @@ pub(super) async fn quota_list(
 }
 
 pub(super) async fn migrate(
-    client: &Client,
+    client: &Service,
     pb::MigrateRequest { checksum, index, count, data, hash_revision, bump_revision }: pb::MigrateRequest,
     _size: usize,
 ) -> Result<pb::MigrateResponse, Status> {
@@ -178,7 +178,7 @@ fn site_loss(loss: SiteLoss) -> pb::SiteLoss {
 }
 
 pub(super) async fn hash(
-    client: &Client,
+    client: &Service,
     _request: pb::HashRequest,
     _size: usize,
 ) -> Result<pb::HashResponse, Status> {
@@ -187,7 +187,7 @@ pub(super) async fn hash(
 }
 
 pub(super) async fn hash_kv(
-    client: &Client,
+    client: &Service,
     request: pb::HashKvRequest,
     _size: usize,
 ) -> Result<pb::HashKvResponse, Status> {
@@ -246,7 +246,7 @@ fn message(remaining_bytes: u64, blob: Bytes) -> pb::SnapshotResponse {
 
 /// As in etcd, the response has no header.
 pub(super) async fn defragment(
-    client: &Client,
+    client: &Service,
     _request: pb::DefragmentRequest,
     _size: usize,
 ) -> Result<pb::DefragmentResponse, Status> {
@@ -255,7 +255,7 @@ pub(super) async fn defragment(
 }
 
 pub(super) async fn move_leader(
-    client: &Client,
+    client: &Service,
     request: pb::MoveLeaderRequest,
     _size: usize,
 ) -> Result<pb::MoveLeaderResponse, Status> {
@@ -264,7 +264,7 @@ pub(super) async fn move_leader(
 }
 
 pub(super) async fn downgrade(
-    client: &Client,
+    client: &Service,
     request: pb::DowngradeRequest,
     _size: usize,
 ) -> Result<pb::DowngradeResponse, Status> {
@@ -283,7 +283,7 @@ pub(super) async fn downgrade(
 }
 
 pub(super) async fn alarm(
-    client: &Client,
+    client: &Service,
     request: pb::AlarmRequest,
     _size: usize,
 ) -> Result<pb::AlarmResponse, Status> {

@@ -19,18 +19,18 @@ use super::{
     Shared, decode, encode, header, pb,
 };
 use crate::{
-    client::{
+    etcd::convert,
+    net::transport::{
+        service::{CallContext, OutboxWriter, Status},
+        unsent::{Permit, Unsent},
+    },
+    service::{
         HeaderFactory,
         watch::{
             dispatcher::Filters,
             mailbox::{DirectSender, EventBatch, SharedEvent},
             session::{Message, NO_WATCHER, Session, WatchRequest},
         },
-    },
-    etcd::convert,
-    net::transport::{
-        service::{CallContext, OutboxWriter, Status},
-        unsent::{Permit, Unsent},
     },
 };
 

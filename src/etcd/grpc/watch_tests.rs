@@ -151,7 +151,7 @@ fn create_requests() -> Vec<RequestUnion> {
     ]
 }
 
-async fn random_write(client: &Client, rng: &mut Lcg) {
+async fn random_write(client: &Service, rng: &mut Lcg) {
     let mut key = || match rng.below(4) {
         0 => "a",
         1 => "b",

@@ -29,7 +29,6 @@ use tokio::{
 
 use super::{Call, Gateway, KvError, KvResult, kv_json, response, set_header};
 use crate::{
-    client::watch::WatchRejection,
     etcd::{
         json::put_string,
         proto::{
@@ -42,6 +41,7 @@ use crate::{
         service::{STREAM_REQUESTS_MAX, STREAM_RESPONSES_MAX, Status, Unsent},
         turns,
     },
+    service::watch::WatchRejection,
 };
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";

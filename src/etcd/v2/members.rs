@@ -6,17 +6,16 @@ use tripod_storage::auth::Caller;
 
 use super::{Head, V2, response};
 use crate::{
-    client::{Error, MemberInfo, MembershipError},
     config::{UrlError, Urls},
     etcd::{
         gateway::{
-            body,
-            body::BodyError,
+            body::{self, BodyError},
             response::{empty, json, plain},
         },
         json::put_string,
     },
     net::transport::service::HttpBody,
+    service::{Error, MemberInfo, MembershipError},
 };
 
 /// Maximum body size of a member request.

@@ -9,16 +9,20 @@ use tripod_storage::v2::{Action, Error, ErrorCode, Event, NodeView};
 
 use super::time;
 use crate::{
-    client::{
-        self,
-        v2::{V2Error, V2Position},
-    },
     durability::Durability,
     etcd::{
-        gateway::{context, path::escape, response, response::json},
+        gateway::{
+            context,
+            path::escape,
+            response::{self, json},
+        },
         json::put_string,
     },
     net::transport::service::HttpBody,
+    service::{
+        self,
+        v2::{V2Error, V2Position},
+    },
 };
 
 const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
@@ -120,8 +124,8 @@ pub(super) fn failure(failure: V2Error, cluster_id: u64) -> Response<HttpBody> {
     };
     // v2 has no error codes for site durability, so the status tells its failures apart.
     let (code, status) = match cause {
-        client::Error::UnknownDurability => (ErrorCode::InvalidField, StatusCode::BAD_REQUEST),
-        client::Error::RemoteSiteUnconfirmed { .. } => {
+        service::Error::UnknownDurability => (ErrorCode::InvalidField, StatusCode::BAD_REQUEST),
+        service::Error::RemoteSiteUnconfirmed { .. } => {
             (ErrorCode::RaftInternal, StatusCode::GATEWAY_TIMEOUT)
         }
         _ if cause.is_site_refusal() => (ErrorCode::RaftInternal, StatusCode::SERVICE_UNAVAILABLE),

@@ -4,9 +4,9 @@ use hyper::{Method, Response, StatusCode};
 
 use super::{Head, V2, response, time};
 use crate::{
-    client::v2::now_ns,
     etcd::{gateway::response::json, json::put_string},
     net::transport::service::HttpBody,
+    service::v2::now_ns,
 };
 
 impl V2 {

@@ -9,9 +9,9 @@ use tripod_storage::v2::{NodeView, Watch};
 
 use super::response;
 use crate::{
-    client::v2::V2Position,
     etcd::gateway::response as http_response,
     net::transport::service::{HttpBody, Unsent},
+    service::v2::V2Position,
 };
 
 /// Waits for the next event, which all watchers share, and for memory to encode it.

@@ -13,7 +13,7 @@ use tripod_raft::RaftNode;
 use tripod_storage::codec;
 
 use super::{HASH_TIMEOUT, mismatched_members, raise_alarm};
-use crate::client::{Client, KvHash};
+use crate::service::{KvHash, Service};
 
 /// Member call kind of hash requests.
 const CALL_HASH_V2: u8 = 7;
@@ -58,7 +58,7 @@ pub(super) fn register_handler(node: &RaftNode) {
 }
 
 /// Raises the alarm for the members that differ from the majority.
-pub(super) async fn compare(client: &Client) {
+pub(super) async fn compare(client: &Service) {
     let (node, local_id) = (client.node(), client.identity().member_id);
     let fetch = async |id| {
         let response = node.call_member(id, CALL_HASH_V2, &[], HASH_TIMEOUT).await.ok()?;

@@ -16,12 +16,12 @@ use tripod_storage::command::{Compare, CompareResult, CompareTarget, Put, Range,
 
 use super::{Failure, store};
 use crate::{
-    client::{Client, Error},
     encryption::{
         KeyFile, KeyId, Stored, WriteKey,
         records::{self, Records},
     },
     server::{StartError, thread_local_client},
+    service::{Error, Service},
 };
 
 /// Interval between reads of the key file and the records.
@@ -36,7 +36,7 @@ const USAGE_INTERVAL: Duration = Duration::from_secs(1);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Loads the key file, and starts a thread that follows it until the member stops.
-pub(super) fn spawn(client: &Client, file: &Path) -> Result<(), StartError> {
+pub(super) fn spawn(client: &Service, file: &Path) -> Result<(), StartError> {
     reload(client, file);
     let (client, file) = (client.clone(), file.to_owned());
     let run = async move || {
@@ -57,7 +57,7 @@ pub(super) fn spawn(client: &Client, file: &Path) -> Result<(), StartError> {
     thread.map(drop).map_err(|source| StartError::Io { action, source })
 }
 
-fn reload(client: &Client, path: &Path) {
+fn reload(client: &Service, path: &Path) {
     let Some(report) = client.encryption().load(KeyFile::read(path)) else { return };
     let file = path.display();
     if let Some(error) = report.error {
@@ -72,7 +72,7 @@ fn reload(client: &Client, path: &Path) {
 }
 
 struct Rotation {
-    client: Client,
+    client: Service,
     file: PathBuf,
     /// The last key of the previous batch, so that a value that fails does not block the rest.
     cursor: Bytes,
@@ -100,7 +100,7 @@ impl Rotation {
     /// Returns whether there is more to do at once.
     async fn step(&mut self) -> Result<bool, Failure> {
         let client = self.client.clone();
-        let range_end = crate::client::prefix_end(records::PREFIX.as_bytes());
+        let range_end = crate::service::prefix_end(records::PREFIX.as_bytes());
         let range = Range { range_end, ..Range::key(records::PREFIX) };
         let kvs = client.range(range, true).await?.1.kvs;
         let records = Records::parse(kvs.iter().map(|kv| (&kv.key[..], &kv.value[..])));
@@ -143,7 +143,7 @@ fn to_json(record: &impl serde::Serialize) -> Vec<u8> {
 }
 
 /// Writes a value again unless it already uses key `id`. A concurrent write or delete wins.
-async fn reencrypt(client: &Client, key: &Bytes, id: KeyId) -> Result<(), Failure> {
+async fn reencrypt(client: &Service, key: &Bytes, id: KeyId) -> Result<(), Failure> {
     let mut kvs = client.range(Range::key(key.clone()), true).await?.1.kvs;
     kvs.retain(|kv| Stored::of(&kv.value) != Stored::Encrypted(id));
     store::decrypt_all(&client.encryption().keys(), &mut kvs)?;

@@ -13,8 +13,8 @@ use tripod_storage::{
 };
 
 use crate::{
-    client::{Client, Error, is_secret_key},
     encryption::{Encryption, Key, KeyId, Stored, ValueError, WriteKey, decrypt, encrypt, records},
+    service::{Error, Service, is_secret_key},
 };
 
 /// Maximum attempts of a write during which the write key changes.
@@ -37,7 +37,7 @@ fn failure(action: &str, key: &[u8], cause: impl std::fmt::Display) -> Failure {
 
 /// Reads a range. Fails if any value in it cannot be decrypted.
 pub(in crate::server) async fn range(
-    client: &Client,
+    client: &Service,
     range: Range,
     linearizable: bool,
 ) -> Result<(Revision, RangeResponse), Failure> {
@@ -50,7 +50,7 @@ pub(in crate::server) async fn range(
 
 /// Runs a transaction, fenced by `term` if that is set.
 pub(in crate::server) async fn txn(
-    client: &Client,
+    client: &Service,
     txn: Txn,
     term: Option<u64>,
 ) -> Result<(Revision, TxnResponse), Failure> {
@@ -65,7 +65,7 @@ pub(in crate::server) async fn txn(
 }
 
 async fn submit(
-    client: &Client,
+    client: &Service,
     txn: Txn,
     term: Option<u64>,
 ) -> Result<(Revision, TxnResponse), Error> {
@@ -78,7 +78,7 @@ async fn submit(
 
 /// Nests `txn` in a transaction that checks that the write key is still the one that it used.
 async fn submit_encrypted(
-    client: &Client,
+    client: &Service,
     txn: &Txn,
     term: Option<u64>,
 ) -> Result<(Revision, TxnResponse), Failure> {
@@ -163,7 +163,7 @@ pub(in crate::server) struct Decryptor {
 }
 
 impl Decryptor {
-    pub(in crate::server) fn new(client: &Client) -> Self {
+    pub(in crate::server) fn new(client: &Service) -> Self {
         let state = Arc::clone(client.encryption());
         Self { keys: state.watch_keys(), state, lacked_key: false }
     }

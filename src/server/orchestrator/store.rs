@@ -19,24 +19,24 @@ use tripod_storage::{
 };
 
 use crate::{
-    centers::lost,
-    client::{
-        Client, Error,
-        list_watch::{ListWatcher, Update},
-    },
+    centers::member::lost,
     durability::Durability,
     server::encryption::{self, Decryptor, Failure},
+    service::{
+        Error, Service,
+        list_watch::{ListWatcher, Update},
+    },
 };
 
 /// Implements [`Store`] on an in-process client, with encryption at rest.
 #[derive(Clone, Debug)]
 pub(super) struct StoreClient {
-    client: Client,
+    client: Service,
     quota_bytes: Option<u64>,
 }
 
 impl StoreClient {
-    pub(super) fn new(client: &Client, quota_bytes: Option<u64>) -> Self {
+    pub(super) fn new(client: &Service, quota_bytes: Option<u64>) -> Self {
         Self { client: client.with_durability(Durability::Quorum), quota_bytes }
     }
 }
@@ -169,7 +169,7 @@ impl MemberStore for StoreClient {
 
 /// Lists and watches all of the orchestrator's keys.
 struct WatchSource {
-    client: Client,
+    client: Service,
     watcher: ListWatcher,
     decryptor: Decryptor,
 }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use super::{Recovery, api::ApiError, leader, state::State, stored::Transition};
 use crate::centers::{
-    layout::Layout,
-    planning::{promotion::Conflict, switchover::Primary},
-    recovery::{Action, ActionResult, Archive, Decision, Phase},
+    member::layout::Layout,
+    protocol::{Action, ActionResult, Archive, Decision, Phase, Primary},
+    rules::promotion::Conflict,
 };
 
 /// Upper bound for the first term of an epoch, well below the peer protocol's limit.

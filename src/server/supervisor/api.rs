@@ -1,4 +1,4 @@
-//! Serves the [recovery API](crate::centers::recovery), beside a member or on standby.
+//! Serves the [recovery API](crate::centers::protocol), beside a member or on standby.
 
 use std::{io, rc::Rc, sync::Arc, time::Duration};
 
@@ -17,10 +17,10 @@ use tripod_raft::MemberError;
 use super::{Recovery, actions, divergence};
 use crate::{
     centers::{
-        planning::promotion::Conflict,
-        recovery::{
+        protocol::{
             ACTION_PATH, CLUSTER_PATH, DIVERGENCE_PATH, DivergenceRequest, MEMBER_PATH, PATH_PREFIX,
         },
+        rules::promotion::Conflict,
     },
     etcd::gateway::{BODY_TIMEOUT, BrowserAccess, UI_DATA_PATH, serve_ui},
     net::{

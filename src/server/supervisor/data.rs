@@ -19,12 +19,12 @@ use super::{
 };
 use crate::{
     centers::{
-        layout::Layout,
-        recovery::{Decision, Voter},
+        member::layout::Layout,
+        protocol::{Decision, Voter},
     },
-    client::Identity,
     config::{Config, member_id},
     server::{MEMBER_DIR, StartError, dirs, identity, startup::raft_config, store},
+    service::Identity,
 };
 
 /// Number of archives that a member keeps track of. It never deletes their directories.

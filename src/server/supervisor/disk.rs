@@ -15,7 +15,7 @@ use rustix::fs::{Timespec, Timestamps, UTIME_NOW};
 use tokio::sync::oneshot;
 
 use super::Recovery;
-use crate::{centers::recovery::Phase, config::Config, server::MEMBER_DIR};
+use crate::{centers::protocol::Phase, config::Config, server::MEMBER_DIR};
 
 /// The pause between tests.
 const INTERVAL: Duration = Duration::from_secs(4);
@@ -29,7 +29,7 @@ const PERMANENT_DIRS: usize = 3;
 /// The result of the last test.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct DiskState {
-    /// See [`MemberReport::free_disk_bytes`](crate::centers::recovery::MemberReport::free_disk_bytes).
+    /// See [`MemberReport::free_disk_bytes`](crate::centers::protocol::MemberReport::free_disk_bytes).
     pub(super) free_bytes: Option<u64>,
     /// Why a disk cannot be written.
     pub(super) error: Option<String>,

@@ -15,9 +15,9 @@ use tripod_storage::{
 
 use super::{Recovery, api::ApiError, data::StoppedMember};
 use crate::{
-    centers::recovery::{Api, DivergenceLine, DivergenceRequest, DivergenceSummary, LostWrite},
-    client::is_secret_key,
+    centers::protocol::{Api, DivergenceLine, DivergenceRequest, DivergenceSummary, LostWrite},
     server::StartError,
+    service::is_secret_key,
 };
 
 /// Keys or events read at a time.

@@ -5,7 +5,7 @@ use tripod_storage::command::Command;
 
 use super::{Recovery, api::ApiError};
 use crate::{
-    centers::recovery::{Action, ActionResult},
+    centers::protocol::{Action, ActionResult},
     config::{Url, member_id},
     server::corruption,
 };

@@ -13,7 +13,7 @@ use super::{
     state::{POLL_INTERVAL, State},
 };
 use crate::{
-    centers::recovery::{MemberReport, RecoveryClient},
+    centers::protocol::{MemberReport, RecoveryClient},
     config::{ClusterState, Config},
     server::{StartError, security},
 };

@@ -1,4 +1,4 @@
-//! Takes the steps of [self-repair](crate::centers::planning::repair).
+//! Takes the steps of [self-repair](crate::centers::rules::repair).
 
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
@@ -11,8 +11,8 @@ use super::{
 };
 use crate::{
     centers::{
-        planning::repair::{self, Obstacle},
-        recovery::{MemberReport, Phase},
+        protocol::{MemberReport, Phase},
+        rules::repair::{self, Obstacle},
     },
     config::{ClusterState, member_id},
     server::{StartError, identity},

@@ -22,7 +22,7 @@ use tripod_storage::disk::sync_ancestors;
 
 use super::Recovery;
 use crate::{
-    centers::recovery::{MemberReport, Phase},
+    centers::protocol::{MemberReport, Phase},
     config::Config,
     server::MEMBER_DIR,
 };

@@ -19,16 +19,18 @@ use super::{
 };
 use crate::{
     centers::{
-        durability::CONFIRM_TIMEOUT,
-        layout::{Layout, SharedLayout},
-        recovery::{
+        member::{
+            durability::CONFIRM_TIMEOUT,
+            layout::{Layout, SharedLayout},
+        },
+        protocol::{
             Build, ClusterReport, MemberReport, MembershipEntry, PeerContact, Phase, RaftReport,
         },
     },
-    client::usage::Usage,
     config::{CenterMember, Config},
     encryption::Encryption,
     server::{Dependencies, StartError, certificates::Certificates, lifecycle},
+    service::usage::Usage,
 };
 
 /// Longest wait for a state change before the peers' reports are checked again.
@@ -99,7 +101,7 @@ pub(in crate::server) struct Recovery {
     /// That of the member that started last.
     pub(in crate::server) encryption: Mutex<Arc<Encryption>>,
     /// Likewise.
-    pub(in crate::server) kubernetes: Mutex<crate::client::overview::Workloads>,
+    pub(in crate::server) kubernetes: Mutex<crate::service::overview::Workloads>,
     /// Likewise.
     pub(in crate::server) usage: Mutex<Arc<Usage>>,
     pub(super) platform: Arc<dyn Platform>,

@@ -7,8 +7,8 @@ use tripod_storage::disk::DirDisk;
 
 use crate::{
     centers::{
-        planning::{promotion::Promise, switchover::Primary},
-        recovery::{Archive, Decision},
+        protocol::{Archive, Decision, Primary},
+        rules::promotion::Promise,
     },
     config::Config,
     server::{StartError, dirs},
@@ -29,7 +29,7 @@ pub(super) struct Stored {
     /// A change of the data directory that is not known to be complete.
     pub(super) pending: Option<Transition>,
     pub(super) archives: Vec<Archive>,
-    /// See [`MemberReport::restored_us`](crate::centers::recovery::MemberReport::restored_us).
+    /// See [`MemberReport::restored_us`](crate::centers::protocol::MemberReport::restored_us).
     pub(super) restored_us: u64,
     pub(super) primary: Primary,
     /// How the member knows that it has lost its data, until it has other data.

@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use tripod::centers::recovery::Phase;
+use tripod::centers::protocol::Phase;
 
 use super::sites::{ALL, EAST, PROMOTE, Sites, WEST};
 

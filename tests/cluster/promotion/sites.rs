@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use tripod::centers::recovery::{Action, Phase};
+use tripod::centers::protocol::{Action, Phase};
 use tripod_test_support::{
     deployment::{Deployment, center},
     wait::eventually_blocking,

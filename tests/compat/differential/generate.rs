@@ -98,7 +98,7 @@ impl Generator {
     fn end(&mut self, key: &[u8]) -> Option<Vec<u8>> {
         match self.random.weighted(&[40, 25, 15, 18, 2]) {
             0 => None,
-            1 => Some(tripod::client::prefix_end(key).to_vec()),
+            1 => Some(tripod::service::prefix_end(key).to_vec()),
             2 => Some(FROM_KEY.to_vec()),
             3 => Some(self.random.pick(&KEYS).to_vec()),
             _ => Some(key.to_vec()),

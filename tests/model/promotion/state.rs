@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use tripod::centers::{
-    planning::promotion::Promise,
-    recovery::{Decision, MemberReport},
+    protocol::{Decision, MemberReport},
+    rules::promotion::Promise,
 };
 use tripod_raft::LogSummary;
 

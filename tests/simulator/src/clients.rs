@@ -9,9 +9,10 @@ use hyper_util::rt::TokioIo;
 use tokio::{net::TcpStream, task::spawn_local, time::timeout};
 use tonic::transport::{Channel, Endpoint};
 use tripod::{
-    centers::planning::deploy::{CA_FILE, CLIENT_PORT},
+    centers::deploy::rendered::{CA_FILE, CLIENT_PORT},
     etcd::proto::{
-        etcdserverpb::{self as pb, watch_request::RequestUnion},
+        etcdserverpb as pb,
+        etcdserverpb::watch_request::RequestUnion,
         v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
     },
     net::tls::{Connector, Settings, Trust},

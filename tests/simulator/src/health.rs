@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use tripod::{
-    centers::planning::deploy::PEER_PORT,
+    centers::deploy::rendered::PEER_PORT,
     deployment::{Health, MemberState},
     etcd::proto::etcdserverpb as pb,
 };

@@ -1,7 +1,7 @@
 //! Faults that leave the cluster serving, so that only `status` can draw attention to them.
 
 use tripod::{
-    centers::planning::deploy::PEER_PORT,
+    centers::deploy::rendered::PEER_PORT,
     deployment::{Assessment, ProblemKind},
 };
 use tripod_test_support::random::Random;

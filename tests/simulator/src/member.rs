@@ -8,12 +8,12 @@ use tokio::{
 };
 use tripod::{
     Config, Durability,
-    centers::planning::deploy::PEER_PORT,
-    client::{
-        Client,
+    centers::deploy::rendered::PEER_PORT,
+    server::{self, Dependencies, StartError, State, lifecycle},
+    service::{
+        Service,
         watch::{WatchError, WatchRequest, WatchUpdate},
     },
-    server::{self, Dependencies, StartError, State, lifecycle},
 };
 use tripod_storage::command::{Event, EventKind};
 use tripod_test_support::history::{Change, Pair, text};
@@ -215,7 +215,7 @@ impl lifecycle::Host for Observer {
 }
 
 /// Also reads the history that is not compacted yet, which checks what a restart has recovered.
-async fn observe(id: MachineId, client: Client) {
+async fn observe(id: MachineId, client: Service) {
     let (cluster_id, mut next) = (client.identity().cluster_id, 1);
     let mut leadership = client.leadership();
     loop {
@@ -239,7 +239,7 @@ async fn observe(id: MachineId, client: Client) {
                     Err(_) => return,
                 },
                 Some(state) = leadership.next() => {
-                    let is_leader = matches!(state, tripod::client::LeaderState::Leader { .. });
+                    let is_leader = matches!(state, tripod::service::LeaderState::Leader { .. });
                     with(id, |member| member.is_leader = is_leader);
                 }
                 () = tokio::time::sleep(Duration::from_secs(1)) => {}

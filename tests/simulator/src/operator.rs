@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use tokio::sync::watch;
 use tripod::{
     Tls,
-    centers::planning::deploy::{self, CA_FILE, PEER_PORT},
+    centers::deploy::rendered::{self, CA_FILE, PEER_PORT},
     deployment::{
         Assessment, Coordinator, DataLoss, Health, HttpMembers, LostWrite, Members as _, Progress,
         Values,
@@ -220,7 +220,7 @@ pub(crate) async fn run_killed(command: Command, attempts: usize, random: &mut R
 
 /// Checks that no member has forgotten a fence.
 async fn check_promises() {
-    for (id, member) in deploy::center_members(&scenario().manifest).iter().enumerate() {
+    for (id, member) in rendered::center_members(&scenario().manifest).iter().enumerate() {
         let promised = || member::with(id, |member| member.promised_epoch);
         let epoch = promised();
         if epoch > 0

@@ -6,12 +6,10 @@ use anyhow::Result;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tripod::{
-    centers::{
-        planning::{
-            apply::{MachineState, StepKind},
-            deploy,
-        },
-        recovery::coordinator::{self, Downtime},
+    centers::deploy::{
+        apply::{MachineState, StepKind},
+        coordinator::{self, Downtime},
+        rendered,
     },
     config::CenterMember,
     deployment::{Coordinator, ProblemKind},
@@ -440,7 +438,7 @@ pub(crate) async fn apply(coordinator: &Coordinator) -> Result<()> {
     APPLIES.lock().last_plan =
         (!plan.steps.is_empty(), plan.steps.iter().any(|it| it.downtime.is_some()));
     coordinator.apply(&Ssh, &plan).await?;
-    APPLIES.lock().previous = deploy::center_members(coordinator.manifest());
+    APPLIES.lock().previous = rendered::center_members(coordinator.manifest());
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use std::{
 use tripod::{
     Config, Durability, WhenSiteLost,
     admin::ClientRole,
-    centers::planning::deploy,
+    centers::deploy::rendered,
     deployment::Manifest,
     net::tls::{CertificateAuthority, Subject},
 };
@@ -266,7 +266,7 @@ impl Scenario {
     pub(crate) fn rendered(&self, member: MachineId) -> String {
         let Host { name, is_spare, .. } = &self.hosts[member];
         let (machines, model) = (
-            deploy::machines(&self.manifest, Default::default()),
+            rendered::machines(&self.manifest, Default::default()),
             if *is_spare { 0 } else { member },
         );
         machines[model].files[0].1.replacen(
@@ -287,7 +287,7 @@ impl Scenario {
     ) -> Config {
         let name = &self.hosts[member].name;
         let mut file: serde_json::Value = serde_saphyr::from_str(text).expect("it is YAML");
-        let (client, peer) = (self.url(member, deploy::CLIENT_PORT), self.url(member, peer_port));
+        let (client, peer) = (self.url(member, rendered::CLIENT_PORT), self.url(member, peer_port));
         for (key, value) in [
             ("data-dir", "/data"),
             ("listen-client-urls", &client),
@@ -356,7 +356,7 @@ impl Scenario {
         };
         let ca = Subject { common_name: "ca".to_owned(), ..valid.clone() };
         let ca = CertificateAuthority::new(&ca).expect("the subject is valid");
-        let mut files = vec![(deploy::CA_FILE.into(), ca.key_pair().cert_pem.clone())];
+        let mut files = vec![(rendered::CA_FILE.into(), ca.key_pair().cert_pem.clone())];
         for (id, host) in self.hosts.iter().enumerate() {
             let is_member = id < self.members;
             let role = match id {

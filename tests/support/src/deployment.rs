@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tripod::{
-    centers::recovery::{MemberReport, Phase, RecoveryClient},
+    centers::protocol::{MemberReport, Phase, RecoveryClient},
     net::tls::{Connector, Settings, Trust},
 };
 

@@ -2,7 +2,7 @@
 //!
 //! A test waits for them and then runs the command once, because a retry would hide a wrong refusal.
 
-use tripod::centers::recovery::MemberReport;
+use tripod::centers::protocol::MemberReport;
 
 /// Returns whether the member has loaded its log and has no leader.
 pub fn is_leaderless(report: &MemberReport) -> bool {

@@ -18,8 +18,8 @@ use tonic::{
 };
 use tripod::{
     centers::{
-        planning::deploy::CLIENT_PORT,
-        recovery::{MemberReport, RecoveryClient},
+        deploy::rendered::CLIENT_PORT,
+        protocol::{MemberReport, RecoveryClient},
     },
     net::tls::{Connector, Settings, Trust},
 };

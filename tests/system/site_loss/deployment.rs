@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
-use tripod::centers::recovery::MemberReport;
+use tripod::centers::protocol::MemberReport;
 use tripod_test_support::{
     client::Client,
     deployment::{self, Member},

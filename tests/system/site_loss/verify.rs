@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use tripod::{
-    centers::recovery::DivergenceLine,
+    centers::protocol::DivergenceLine,
     etcd::proto::{etcdserverpb as pb, mvccpb::KeyValue},
 };
 use tripod_test_support::wait::eventually;

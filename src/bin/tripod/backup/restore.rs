@@ -17,7 +17,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use tripod::{
     backup::Name,
-    centers::planning::{deploy, manifest::Manifest},
+    centers::deploy::{manifest::Manifest, rendered},
     encryption::{KeyFile, key_id},
     fs::replace_file,
     server::restore::{ClusterRestore, default_bump},
@@ -108,12 +108,12 @@ pub(super) async fn run(args: RestoreArgs) -> anyhow::Result<()> {
 
 /// An `apply` that has not finished leaves the members' files for other machines than the manifest has.
 fn check_rendered(manifest: &Manifest, dir: &Path) -> anyhow::Result<()> {
-    let members = deploy::center_members(manifest);
-    let mut rendered = members.iter().map(|it| dir.join(&it.name).join(deploy::MANIFEST_FILE));
+    let members = rendered::center_members(manifest);
+    let mut rendered = members.iter().map(|it| dir.join(&it.name).join(rendered::MANIFEST_FILE));
     ensure!(
         rendered.all(|path| Manifest::read(path)
             .ok()
-            .is_none_or(|it| deploy::center_members(&it) == members)),
+            .is_none_or(|it| rendered::center_members(&it) == members)),
         "a change of the members in {} has not finished; run 'tripod center render' with the manifest to restore",
         dir.display()
     );
@@ -179,11 +179,11 @@ fn describe(
         recorded.is_some() || !args.keep_cluster_id,
         "cannot keep the cluster ID: etcd or an earlier release wrote the backup without it"
     );
-    let learners = deploy::peers(manifest, true);
+    let learners = rendered::peers(manifest, true);
     Ok(ClusterRestore {
         file: backup.path.clone(),
         token: manifest.cluster.value.clone(),
-        voters: deploy::peers(manifest, false).parse()?,
+        voters: rendered::peers(manifest, false).parse()?,
         learners: if learners.is_empty() { Default::default() } else { learners.parse()? },
         time_us,
         cluster_id: recorded.filter(|_| args.keep_cluster_id),
@@ -282,7 +282,7 @@ fn check_encryption_keys(
     let (pairs, _) =
         read_pairs(&open(backup)?, b"/registry/tripod.io/", b"/registry/tripod.io0", 1 << 20)?;
     let ids: BTreeSet<_> = pairs.iter().filter_map(|pair| key_id(&pair.value)).collect();
-    let source = dir.join(deploy::ENCRYPTION_KEY_FILE);
+    let source = dir.join(rendered::ENCRYPTION_KEY_FILE);
     for id in ids {
         ensure!(
             manifest.is_encrypted(),
@@ -291,7 +291,7 @@ fn check_encryption_keys(
             source.display()
         );
         for (_, member) in manifest.members() {
-            let path = dir.join(member.name.as_str()).join(deploy::ENCRYPTION_KEY_FILE);
+            let path = dir.join(member.name.as_str()).join(rendered::ENCRYPTION_KEY_FILE);
             ensure!(
                 KeyFile::read(&path)?.keys().iter().any(|key| key.id() == id),
                 "the backup is encrypted with key {id}, which {} lacks, so the Kubernetes API \
@@ -320,7 +320,7 @@ fn instructions(manifest: &Manifest, dir: &Path, move_aside: bool) -> String {
         ));
         start.push(format!(
             "  ssh {address} sh tripod-{name}/{} --no-wait && ssh {address} rm -rf tripod-{name}",
-            deploy::INSTALL_FILE
+            rendered::INSTALL_FILE
         ));
     }
     format!(

@@ -11,7 +11,7 @@ use anyhow::{Context as _, bail, ensure};
 use tokio::task::spawn_blocking;
 use tripod::{
     backup::{Entry, Name, Target, Throttle, verify},
-    centers::planning::{backup, manifest::CLIENT_DIR},
+    centers::deploy::{backup, manifest::CLIENT_DIR},
     config::Backup,
 };
 

@@ -13,9 +13,10 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 use tokio::time::{Instant, sleep};
 use tripod::{
-    centers::{
-        planning::{apply::StepKind, deploy},
-        recovery::coordinator::{ApplyPlan, Downtime},
+    centers::deploy::{
+        apply::StepKind,
+        coordinator::{ApplyPlan, Downtime},
+        rendered,
     },
     config::{CenterMember, ClusterState},
     deployment::{Coordinator, Health, HttpMembers, Manifest},
@@ -64,7 +65,7 @@ pub(super) async fn run(args: &ApplyArgs) -> anyhow::Result<()> {
     let (rendered, applied) =
         (render::load_manifest(dir).ok(), Manifest::read(dir.join(APPLIED_FILE)).ok());
     let manifests: Vec<_> = applied.iter().chain(&rendered).cloned().collect();
-    let previous: Vec<_> = manifests.iter().flat_map(deploy::center_members).collect();
+    let previous: Vec<_> = manifests.iter().flat_map(rendered::center_members).collect();
     let mut machines = SshMachines::new(&manifest, &manifests, args.ssh_config.clone())?;
     let coordinator = preview(&manifest, &text, dir, &mut machines)?;
     output::print_line(&format!("Checking the machines of cluster {}.", manifest.name()));
@@ -79,7 +80,7 @@ pub(super) async fn run(args: &ApplyArgs) -> anyhow::Result<()> {
         dir.display()
     );
     output::print_line(&describe(&plan));
-    let last = fs::read(dir.join(deploy::MANIFEST_FILE)).unwrap_or_default();
+    let last = fs::read(dir.join(rendered::MANIFEST_FILE)).unwrap_or_default();
     if let Some(host) = machines.with_other_manifest([text.as_bytes(), &last]) {
         output::print_line(&format!(
             "Warning: {host} has a manifest that is neither this one nor the last one of {}. This plan \

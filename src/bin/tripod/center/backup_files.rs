@@ -4,7 +4,7 @@ use std::{fs, path::Path};
 
 use anyhow::Context as _;
 use tripod::{
-    centers::planning::{backup, manifest::Manifest},
+    centers::deploy::{backup, manifest::Manifest},
     fs::replace_file,
 };
 

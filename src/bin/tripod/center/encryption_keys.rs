@@ -6,9 +6,9 @@ use std::{fs, path::Path};
 
 use anyhow::{Context as _, bail, ensure};
 use tripod::{
-    centers::planning::{
-        deploy::{CONFIG_FILE, ENCRYPTION_KEY_FILE},
+    centers::deploy::{
         manifest::Manifest,
+        rendered::{CONFIG_FILE, ENCRYPTION_KEY_FILE},
     },
     encryption::{Key, KeyFile},
 };

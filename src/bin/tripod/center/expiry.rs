@@ -4,11 +4,11 @@ use std::{fs, path::Path};
 
 use tripod::{
     centers::{
-        assessment::{Assessment, OPERATOR_CERTIFICATE, Observation},
-        planning::{
-            deploy::{CA_FILE, CERT_FILE},
+        deploy::{
             manifest::{APPLICATION_DIR, BROWSER_DIR, CLIENT_DIR},
+            rendered::{CA_FILE, CERT_FILE},
         },
+        status::{Assessment, OPERATOR_CERTIFICATE, Observation},
     },
     net::tls::CertificateStatus,
 };

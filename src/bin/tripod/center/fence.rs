@@ -9,7 +9,7 @@ use anyhow::{Context as _, bail, ensure};
 use futures::future::join_all;
 use serde_json::{Value, json};
 use tokio::{net::TcpStream, time::timeout};
-use tripod::centers::planning::{deploy, manifest::Member};
+use tripod::centers::deploy::{manifest::Member, rendered};
 use tripod_agent::Client;
 use tripod_control_plane::{
     controllers::{CENTER_LOST_TAINT, OUT_OF_SERVICE_TAINT},
@@ -83,7 +83,7 @@ pub(super) async fn run(args: &FenceArgs) -> anyhow::Result<()> {
 /// Fails if a member of the center is reachable from here, even if the cluster cannot reach it.
 async fn check_members_down(center: &str, members: &[&Member]) -> anyhow::Result<()> {
     let connect = |member: &&Member| {
-        timeout(CONNECT_TIMEOUT, TcpStream::connect((member.address, deploy::CLIENT_PORT)))
+        timeout(CONNECT_TIMEOUT, TcpStream::connect((member.address, rendered::CLIENT_PORT)))
     };
     for (member, result) in members.iter().zip(join_all(members.iter().map(connect)).await) {
         if matches!(result, Ok(Ok(_))) {

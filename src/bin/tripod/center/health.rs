@@ -11,14 +11,14 @@ use futures::future::join;
 use tokio::time::timeout;
 use tripod::{
     centers::{
-        assessment::{
+        deploy::{
+            coordinator::{REPORT_TIMEOUT, observe_all},
+            rendered,
+        },
+        protocol::{Build, MemberReport, MembershipEntry, Phase, RaftReport, RequestError},
+        status::{
             Assessment, Health, LinkState, MemberAssessment, MemberState, Observation,
             Observations, assess,
-        },
-        planning::deploy,
-        recovery::{
-            Build, MemberReport, MembershipEntry, Phase, REPORT_TIMEOUT, RaftReport, RequestError,
-            coordinator::observe_all,
         },
     },
     config::CenterMember,
@@ -93,7 +93,7 @@ async fn observe(dir: &Path) -> anyhow::Result<Observations> {
     let client = RemoteClient::new(&render::read_client_env(dir)?)?;
     let manifest = render::load_manifest(dir)?;
     let (members, http) =
-        (deploy::center_members(&manifest), HttpMembers::rendered(&manifest, dir)?);
+        (rendered::center_members(&manifest), HttpMembers::rendered(&manifest, dir)?);
     let observe = async |member: &CenterMember| {
         let report = fetch_report(&http, &client, member).await;
         Observation::new(member.clone(), report.map_err(|error| format!("{error:#}")))

@@ -8,9 +8,9 @@ use std::{
 
 use anyhow::Context as _;
 use serde_json::Value;
-use tripod::centers::planning::{
-    deploy,
+use tripod::centers::deploy::{
     manifest::{CLIENT_DIR, Manifest, Member},
+    rendered,
 };
 
 use crate::kubernetes::{Client, connect};
@@ -28,7 +28,8 @@ pub(super) fn kubeconfig_path(dir: &Path) -> PathBuf {
 pub(super) fn export_kubeconfig(manifest: &Manifest, dir: &Path) -> anyhow::Result<bool> {
     let preferred = manifest.preference().first().copied().unwrap_or_default();
     let members = manifest.members().filter(|(center, _)| center.name == preferred);
-    let mut files = members.map(|(_, member)| dir.join(&member.name).join(deploy::KUBECONFIG_FILE));
+    let mut files =
+        members.map(|(_, member)| dir.join(&member.name).join(rendered::KUBECONFIG_FILE));
     let Some(source) = files.find(|file| file.exists()) else { return Ok(false) };
     let target = kubeconfig_path(dir);
     fs::copy(source, &target).with_context(|| format!("cannot write {}", target.display()))?;
@@ -43,7 +44,7 @@ pub(super) fn client<'a>(
     dir: &Path,
     members: impl Iterator<Item = &'a Member>,
 ) -> anyhow::Result<Client> {
-    let server = |member: &Member| SocketAddr::new(member.address, deploy::KUBERNETES_PORT);
+    let server = |member: &Member| SocketAddr::new(member.address, rendered::KUBERNETES_PORT);
     let servers = members.map(|member| server(member).to_string()).collect();
     connect(&kubeconfig_path(dir), &dir.join(CLIENT_DIR).join("kubernetes"), servers)
 }

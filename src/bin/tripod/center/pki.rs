@@ -4,10 +4,10 @@ use std::{fs, path::Path};
 
 use anyhow::{Context as _, ensure};
 use tripod::{
-    centers::planning::{
-        deploy::Machine,
+    centers::deploy::{
         manifest::Manifest,
         pki::{SERVER_CERT_FILE, SERVER_KEY_FILE},
+        rendered::Machine,
     },
     net::tls::{BACKDATE_S, CertKeyPair, CertificateAuthority, Subject, read_cert_info},
     text,

@@ -15,11 +15,10 @@ use std::{
 use anyhow::{Context as _, bail};
 use tripod::{
     admin::ClientRole,
-    centers::planning::{
-        deploy,
-        deploy::{CA_FILE, CERT_FILE, KEY_FILE, MANIFEST_FILE},
+    centers::deploy::{
         manifest::{APPLICATION_DIR, BROWSER_DIR, CA_DIR, CLIENT_DIR, Manifest, Member},
         pki::{SERVER_CERT_FILE, SERVER_KEY_FILE},
+        rendered::{self, CA_FILE, CERT_FILE, KEY_FILE, MANIFEST_FILE},
     },
     config::ClusterState,
     fs::replace_file,
@@ -79,7 +78,7 @@ pub(super) fn write_files(
     check_output_dir(manifest, dir)?;
     let backup_files = super::backup_files::BackupFiles::read(manifest)?;
     let keys = super::encryption_keys::load_or_generate(manifest, dir)?;
-    let (trusted, machines) = (pki::trusted(manifest)?, deploy::machines(manifest, state));
+    let (trusted, machines) = (pki::trusted(manifest)?, rendered::machines(manifest, state));
     let servers = machines
         .iter()
         .map(|it| pki::server_certificate(manifest, it, &dir.join(&it.member), now()));
@@ -91,7 +90,7 @@ pub(super) fn write_files(
         .transpose()?;
     let lifetime_s = manifest.certificate_lifetime.seconds;
     let write_keys = |dir: &Path| {
-        keys.as_ref().map_or(Ok(()), |keys| keys.write(&dir.join(deploy::ENCRYPTION_KEY_FILE)))
+        keys.as_ref().map_or(Ok(()), |keys| keys.write(&dir.join(rendered::ENCRYPTION_KEY_FILE)))
     };
     write_keys(dir)?;
     for (machine, server) in machines.into_iter().zip(servers) {
@@ -162,7 +161,7 @@ pub(super) fn instructions(manifest: &Manifest, dir: &Path) -> String {
 pub(super) fn usage(manifest: &Manifest, dir: &Path) -> String {
     let mut text = format!(
         "\nClient endpoints:\n  {}\n\nTo check the cluster:\n  set -a; . {}; set +a; tripod ctl member list; tripod center status --dir {}",
-        deploy::endpoints(manifest).join(","),
+        rendered::endpoints(manifest).join(","),
         shell_quote(dir.join(CLIENT_DIR).join(ENV_FILE)),
         shell_quote(dir),
     );
@@ -216,7 +215,7 @@ pub(super) fn load_manifest(dir: &Path) -> anyhow::Result<Manifest> {
 
 fn client_env(manifest: &Manifest, client_dir: &Path) -> anyhow::Result<String> {
     let client_dir = client_dir.canonicalize()?;
-    let mut text = format!("ETCDCTL_ENDPOINTS={}\n", deploy::endpoints(manifest).join(","));
+    let mut text = format!("ETCDCTL_ENDPOINTS={}\n", rendered::endpoints(manifest).join(","));
     if manifest.tls {
         for (name, file) in CLIENT_FILES {
             text += &format!("{name}={}\n", shell_quote(client_dir.join(file)));
@@ -267,11 +266,11 @@ pub(super) fn check_output_dir(manifest: &Manifest, dir: &Path) -> anyhow::Resul
 pub(super) fn cluster_state(manifest: &Manifest, dir: &Path) -> ClusterState {
     let Ok(old) = load_manifest(dir) else { return ClusterState::New };
     let voters = |manifest| {
-        deploy::peers(manifest, false).split(',').map(Into::into).collect::<BTreeSet<String>>()
+        rendered::peers(manifest, false).split(',').map(Into::into).collect::<BTreeSet<String>>()
     };
     let has_joined = old.members().any(|(_, member)| {
-        let config = fs::read_to_string(dir.join(&member.name).join(deploy::CONFIG_FILE));
-        config.is_ok_and(|text| text.contains(deploy::JOIN_EXISTING_LINE))
+        let config = fs::read_to_string(dir.join(&member.name).join(rendered::CONFIG_FILE));
+        config.is_ok_and(|text| text.contains(rendered::JOIN_EXISTING_LINE))
     });
     if has_joined || voters(&old) != voters(manifest) {
         ClusterState::Existing
@@ -422,7 +421,7 @@ mod tests {
         assert_eq!([CITY, CITY].map(|text| write(text).unwrap()), [ClusterState::Existing; 2]);
         let config = fs::read_to_string(out.join("d2/tripod.yaml")).unwrap();
         assert!(
-            config.contains(deploy::JOIN_EXISTING_LINE),
+            config.contains(rendered::JOIN_EXISTING_LINE),
             "a joined member never bootstraps a cluster"
         );
         let error = write(&format!("{CITY}\ntls: false\n")).unwrap_err().to_string();

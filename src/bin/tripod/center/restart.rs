@@ -1,7 +1,7 @@
 //! The answers of `tripod center status` about restarts and rolling upgrades.
 
 use anyhow::{bail, ensure};
-use tripod::centers::assessment::Upgrade;
+use tripod::centers::status::Upgrade;
 
 /// Returns the lines for the full status.
 pub(super) fn describe(upgrade: &Upgrade) -> Vec<String> {

@@ -6,9 +6,9 @@ use anyhow::Context as _;
 use futures::future::join_all;
 use tokio::time::timeout;
 use tripod::{
-    centers::planning::{
-        deploy,
+    centers::deploy::{
         manifest::{Center, Manifest, Member},
+        rendered,
     },
     etcd::proto::etcdserverpb::StatusResponse,
 };
@@ -42,7 +42,7 @@ async fn query_members<'a>(
 ) -> anyhow::Result<Vec<MemberStatus<'a>>> {
     let cluster_client = RemoteClient::new(&render::read_client_env(dir)?)?;
     let query = |(center, member): (&'a Center, &'a Member)| {
-        let client = cluster_client.for_endpoint(&deploy::client_url(manifest, member));
+        let client = cluster_client.for_endpoint(&rendered::client_url(manifest, member));
         async move {
             let status = match client {
                 Ok(client) => {
@@ -96,7 +96,7 @@ pub(super) async fn move_leader(
         target.with_context(|| format!("center {target_center} has no reachable voter"))?;
     let client = RemoteClient::new(&render::read_client_env(dir)?)?;
     client
-        .for_endpoint(&deploy::client_url(manifest, leader.member))?
+        .for_endpoint(&rendered::client_url(manifest, leader.member))?
         .move_leader(target.member_id)
         .await
 }

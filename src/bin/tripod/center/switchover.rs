@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use tripod::centers::planning::plan::Plan;
+use tripod::centers::deploy::plan::Plan;
 
 use super::deployment::{self, Consent};
 use crate::output;

@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
 use tripod::{
-    centers::{assessment::EXPIRY_WARNING_S, planning::deploy::CA_FILE},
+    centers::{deploy::rendered::CA_FILE, status::EXPIRY_WARNING_S},
     fs::replace_file,
     net::tls::{CertInfo, CertKeyPair, CertificateAuthority},
 };

@@ -8,10 +8,10 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use tripod::{
-    centers::planning::{
-        deploy::{CA_FILE, CERT_FILE, KEY_FILE},
+    centers::deploy::{
         lifetime::Lifetime,
         manifest::{APPLICATION_DIR, BROWSER_DIR, CA_DIR, CLIENT_DIR, Manifest},
+        rendered::{CA_FILE, CERT_FILE, KEY_FILE},
     },
     fs::replace_file,
     net::tls::{BACKDATE_S, CertInfo, CertKeyPair, Subject, revoked_serials},

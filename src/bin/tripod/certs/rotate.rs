@@ -9,8 +9,8 @@ use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 use tripod::{
     centers::{
-        planning::{deploy, lifetime::Lifetime},
-        recovery::{MEMBER_PATH, RaftReport, RecoveryClient, RequestError},
+        deploy::{lifetime::Lifetime, rendered},
+        protocol::{MEMBER_PATH, RaftReport, RecoveryClient, RequestError},
     },
     config::Url,
     net::tls::{
@@ -219,7 +219,7 @@ fn check_fencing<'a>(
 fn members(args: &RotateArgs, directory: &Directory) -> anyhow::Result<Vec<(String, Url)>> {
     let members: Vec<(String, Url)> = match &directory.manifest {
         Some(manifest) if args.endpoints.is_empty() => {
-            let members = deploy::center_members(manifest).into_iter();
+            let members = rendered::center_members(manifest).into_iter();
             members.map(|member| (member.name, member.client_url)).collect()
         }
         _ => args.endpoints.iter().map(|url| (url.to_string(), url.clone())).collect(),

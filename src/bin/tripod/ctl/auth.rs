@@ -2,11 +2,11 @@
 
 use prost::Message;
 use tripod::{
-    client::prefix_end,
     etcd::proto::{
         authpb::{Permission, UserAddOptions, permission::Type},
         etcdserverpb as pb,
     },
+    service::prefix_end,
 };
 
 use super::{

@@ -8,12 +8,12 @@ use std::{
 
 use bytes::Bytes;
 use tripod::{
-    client::prefix_end,
     etcd::proto::etcdserverpb::{
         CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse,
         kv_client::KvClient,
         range_request::{SortOrder, SortTarget},
     },
+    service::prefix_end,
 };
 
 use super::{

@@ -13,7 +13,6 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use tokio::time::sleep;
 use tripod::{
-    client::prefix_end,
     etcd::proto::{
         etcdserverpb::{
             DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
@@ -22,6 +21,7 @@ use tripod::{
         },
         mvccpb::{Event, event::EventType},
     },
+    service::prefix_end,
 };
 
 use super::{

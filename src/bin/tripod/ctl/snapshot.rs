@@ -95,7 +95,7 @@ pub(super) async fn save(
 /// asks for them and the user has chosen no certificates.
 fn as_owner(global: &GlobalFlags, endpoint: &str, refusal: &Exit) -> Option<GlobalFlags> {
     let has_files = [&global.cacert, &global.cert, &global.key].iter().any(|it| !it.is_empty());
-    if has_files || refusal.message != tripod::client::Error::OwnerOnly.to_string() {
+    if has_files || refusal.message != tripod::service::Error::OwnerOnly.to_string() {
         return None;
     }
     let files = Certificates::new(Path::new(DEFAULT_DATA_DIR)).owner_files()?;

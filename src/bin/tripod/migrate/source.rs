@@ -13,7 +13,7 @@ use tokio::{
     time::timeout,
 };
 use tonic::{Code, Status, Streaming};
-use tripod::centers::recovery::RequestError;
+use tripod::centers::protocol::RequestError;
 use tripod::etcd::proto::{
     etcdserverpb::{
         AlarmMember, AlarmRequest, AlarmType, AuthRoleListRequest, AuthStatusRequest,

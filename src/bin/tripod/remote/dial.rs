@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 use tonic::codegen::{Service, http::Uri};
 use tripod::{
-    centers::recovery::RecoveryClient,
+    centers::protocol::RecoveryClient,
     net::tls::{Connector, Settings, Trust},
 };
 

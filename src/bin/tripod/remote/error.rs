@@ -119,7 +119,7 @@ impl From<Status> for Error {
 /// Looks up a message among the errors that Tripod's own server sends, whose texts are etcd's.
 fn known_kind(message: &str) -> Option<ErrorKind> {
     let known = [
-        (tripod::client::Error::NoLeader.to_string(), ErrorKind::NoLeader),
+        (tripod::service::Error::NoLeader.to_string(), ErrorKind::NoLeader),
         (Rejected::Compacted { compact_revision: 0 }.to_string(), ErrorKind::Compacted),
         (Rejected::ResponseTooLarge.to_string(), ErrorKind::ResponseTooLarge),
         (Rejected::PermissionDenied.to_string(), ErrorKind::PermissionDenied),

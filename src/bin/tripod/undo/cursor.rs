@@ -5,8 +5,8 @@ use std::{collections::VecDeque, fs::File, path::Path};
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use tripod::{
-    client::prefix_end,
     etcd::proto::{etcdserverpb::RangeRequest, mvccpb},
+    service::prefix_end,
     undo::Versions,
 };
 use tripod_storage::{KeyValue, Revision, bbolt::Reader, etcd::read_pairs};

@@ -11,13 +11,11 @@ use anyhow::Context as _;
 use futures::future::BoxFuture;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tripod::{
-    centers::{
-        planning::{
-            apply::{Expected, Facts, MachineState, StepKind, digest, installed_files},
-            deploy,
-            manifest::Member,
-        },
-        recovery::coordinator::Machines,
+    centers::deploy::{
+        apply::{Expected, Facts, MachineState, StepKind, digest, installed_files},
+        coordinator::Machines,
+        manifest::Member,
+        rendered,
     },
     config::CenterMember,
     deployment::Manifest,
@@ -77,7 +75,8 @@ impl SshMachines {
     /// Reads the members' files from a rendered directory.
     pub(super) fn load(&mut self, dir: &Path) -> anyhow::Result<()> {
         for (_, member) in self.manifest.members() {
-            for name in installed_files(&self.manifest).into_keys().chain([deploy::INSTALL_FILE]) {
+            for name in installed_files(&self.manifest).into_keys().chain([rendered::INSTALL_FILE])
+            {
                 let path = dir.join(&member.name).join(name);
                 let bytes =
                     fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
@@ -98,10 +97,10 @@ impl SshMachines {
 
     /// Returns the admin kubeconfig of a member in the production center.
     pub(super) async fn kubeconfig(&self) -> anyhow::Result<String> {
-        let mut members = deploy::center_members(&self.manifest).into_iter();
+        let mut members = rendered::center_members(&self.manifest).into_iter();
         let member = members.find(|member| member.center == self.manifest.preference()[0]);
         let member = member.context("the production center has no member")?;
-        let script = format!("cat /var/lib/tripod/{}", deploy::KUBECONFIG_FILE);
+        let script = format!("cat /var/lib/tripod/{}", rendered::KUBECONFIG_FILE);
         let text = async { self.host(&member).await.connection()?.run(&script).await }.await;
         text.map_err(|it| anyhow::anyhow!("cannot read the kubeconfig of {}: {it}", member.name))
     }
@@ -165,10 +164,10 @@ impl Machines for SshMachines {
             for (name, bytes) in self.files.get(&member.name).into_iter().flatten() {
                 connection.upload(name, bytes).await?;
             }
-            connection.upload(deploy::CONFIG_FILE, config.as_bytes()).await?;
+            connection.upload(rendered::CONFIG_FILE, config.as_bytes()).await?;
             let mode = if kind == StepKind::Reload { "--reload" } else { "--no-wait" };
             connection
-                .run(&format!("sh {} {mode} && rm -f $(readlink tripod)", deploy::INSTALL_FILE))
+                .run(&format!("sh {} {mode} && rm -f $(readlink tripod)", rendered::INSTALL_FILE))
                 .await
                 .map(drop)
         })

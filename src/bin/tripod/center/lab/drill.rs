@@ -14,10 +14,10 @@ use anyhow::{Context as _, bail, ensure};
 use futures::future::{OptionFuture, join_all};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
-use tripod::centers::planning::{
-    deploy,
+use tripod::centers::deploy::{
     manifest::Manifest,
     plan::{FailureDomain, Fault, Outcome, Plan},
+    rendered,
 };
 
 use self::application::{Application, ApplicationReport};
@@ -157,7 +157,7 @@ pub(in crate::center) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
     let mut writers = Vec::new();
     for (_, member) in survivors {
         writers.push(Writer {
-            client: client.for_endpoint(&deploy::client_url(&manifest, member))?,
+            client: client.for_endpoint(&rendered::client_url(&manifest, member))?,
             key: format!("{KEY_PREFIX}{}", member.name),
             acknowledged: 0,
             last_ack: started,

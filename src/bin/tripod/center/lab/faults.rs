@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tripod::centers::planning::manifest::Manifest;
+use tripod::centers::deploy::manifest::Manifest;
 
 use super::control::{FaultKind, Request, Response};
 

@@ -18,9 +18,9 @@ use tokio::{
     process::{Child, Command},
     time::{Instant, sleep, timeout},
 };
-use tripod::centers::planning::{
-    deploy,
+use tripod::centers::deploy::{
     manifest::{CLIENT_DIR, Center, Manifest, Member},
+    rendered,
 };
 
 use super::{
@@ -207,7 +207,7 @@ impl LocalCluster {
             namespace: wan::namespace(&manifest.cluster.value, &member.name),
             child: None,
             node: manifest.kubernetes.then(|| {
-                let arguments = deploy::node_arguments(center, member);
+                let arguments = rendered::node_arguments(center, member);
                 LocalNode::new(dir.join(&member.name), arguments, images)
             }),
             restart_at: Instant::now(),
@@ -345,7 +345,7 @@ impl Machine {
         Command::new("ip")
             .args(["netns", "exec", &self.namespace, "setpriv", "--pdeathsig", "KILL"])
             .arg(binary)
-            .args(["serve", "--config-file", deploy::CONFIG_FILE])
+            .args(["serve", "--config-file", rendered::CONFIG_FILE])
             .current_dir(&self.dir)
             .stdin(Stdio::null())
             .stdout(log_file.try_clone()?)

@@ -15,7 +15,7 @@ use anyhow::{Context as _, bail};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::process::{Child, Command};
-use tripod::centers::planning::deploy;
+use tripod::centers::deploy::rendered;
 
 /// The node's directory, relative to the member's.
 const DIR: &str = "node";
@@ -96,7 +96,7 @@ impl LocalNode {
             .arg(format!("--net={}", super::wan::namespace_path(namespace).display()))
             .args(["setpriv", "--pdeathsig", "KILL"])
             .args(["unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"])
-            .args(["sh", "-c", INIT_SCRIPT, deploy::KUBECONFIG_FILE])
+            .args(["sh", "-c", INIT_SCRIPT, rendered::KUBECONFIG_FILE])
             .arg(binary)
             .args(&self.arguments)
             .current_dir(&self.member_dir)

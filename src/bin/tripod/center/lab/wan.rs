@@ -33,7 +33,7 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use ipnet::Ipv4Subnets;
-use tripod::{centers::planning::manifest::Manifest, config::PoolRange};
+use tripod::{centers::deploy::manifest::Manifest, config::PoolRange};
 use tun_rs::{DeviceBuilder, Layer, SyncDevice};
 
 /// MTU without nodes. Large, because each packet crosses between kernel and user space twice.

@@ -1,8 +1,8 @@
 //! The default `simple` format, for humans and shell scripts.
 
 use tripod::{
-    client::prefix_end,
     etcd::proto::{authpb, etcdserverpb as pb, mvccpb},
+    service::prefix_end,
 };
 
 use super::{Output, Style, alarm_name, table};

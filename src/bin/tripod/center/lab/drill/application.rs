@@ -19,7 +19,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout, timeout_at};
-use tripod::centers::planning::manifest::{Center, Manifest, Member};
+use tripod::centers::deploy::manifest::{Center, Manifest, Member};
 
 use crate::{
     center::{kubernetes, lab::wan},

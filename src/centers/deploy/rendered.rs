@@ -1,0 +1,485 @@
+//! Renders each machine's files: a configuration, systemd units and an install script.
+//!
+//! All paths in the configuration are relative to the member's directory, which is
+//! `/var/lib/tripod` once installed. The files therefore also work in place, which `tripod center
+//! up` relies on.
+//!
+//! The units name no directory for the binary, so that systemd finds it in `/usr/local/bin` or, from
+//! the Debian package, in `/usr/bin`. The package's own units are in `scripts/package`.
+//!
+//! This module only names the certificate files; it does not generate them.
+
+use std::net::{IpAddr, SocketAddr};
+
+use serde::Serialize;
+use serde_json::Map;
+
+use crate::{
+    centers::deploy::{
+        backup,
+        manifest::{Center, Manifest, Member},
+        pki::{SERVER_CERT_FILE, SERVER_KEY_FILE},
+    },
+    config::{
+        CenterMember, ClusterState, Config,
+        input::{self, YamlError},
+    },
+};
+
+/// The client port, as in etcd.
+pub const CLIENT_PORT: u16 = 2379;
+/// The peer port, as in etcd.
+pub const PEER_PORT: u16 = 2380;
+/// The Kubernetes API port.
+pub const KUBERNETES_PORT: u16 = 6443;
+
+/// The copy of the manifest from which a directory was rendered.
+pub const MANIFEST_FILE: &str = "manifest.yaml";
+/// The member's configuration file.
+pub const CONFIG_FILE: &str = "tripod.yaml";
+/// The member's systemd unit.
+pub const UNIT_FILE: &str = "tripod.service";
+/// The node agent's systemd unit, rendered if the manifest enables Kubernetes.
+pub const NODE_UNIT_FILE: &str = "tripod-node.service";
+/// The admin kubeconfig that the member writes, from which the node agent bootstraps.
+pub const KUBECONFIG_FILE: &str = "data/kubernetes/admin.kubeconfig";
+/// The install script.
+pub const INSTALL_FILE: &str = "install.sh";
+/// The CA certificate.
+pub const CA_FILE: &str = "ca.pem";
+/// The member's certificate.
+pub const CERT_FILE: &str = "member.pem";
+/// The member's private key.
+pub const KEY_FILE: &str = "member-key.pem";
+/// The keys for encryption at rest. Once installed, it is a link to the file in `/etc/tripod`.
+pub const ENCRYPTION_KEY_FILE: &str = "encryption.keys";
+
+/// etcd's defaults, in milliseconds; distant sites need more.
+const HEARTBEAT_MS_MIN: u64 = 100;
+const ELECTION_TIMEOUT_MS_MIN: u64 = 1_000;
+/// The election timeout, in heartbeat intervals.
+const HEARTBEATS_PER_ELECTION: u64 = 10;
+
+/// The rendered files of one machine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Machine {
+    /// Name of the member and of its directory.
+    pub member: String,
+    /// The machine's IP address, its host name if it has one, and the names that clients use for all.
+    pub hosts: Vec<String>,
+    /// File names and contents.
+    pub files: Vec<(&'static str, String)>,
+}
+
+/// The configuration line for members that join an existing cluster.
+pub const JOIN_EXISTING_LINE: &str = "initial-cluster-state: existing\n";
+
+/// Returns the heartbeat interval in milliseconds, which is at least the longest round-trip time.
+#[must_use]
+pub fn heartbeat_ms(manifest: &Manifest) -> u64 {
+    let rtts = manifest.round_trips();
+    let is_single_site = manifest.sites().len() < 2;
+    let longest = if is_single_site { rtts.within_site } else { rtts.between_sites };
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "checked: 0 to 2000"
+    )]
+    let longest = longest.ceil() as u64;
+    longest.max(HEARTBEAT_MS_MIN)
+}
+
+/// Returns the election timeout in milliseconds. It must be equal on all members, or a leader could
+/// rely on its lease for longer than the followers honor it.
+#[must_use]
+pub fn election_timeout_ms(manifest: &Manifest) -> u64 {
+    (heartbeat_ms(manifest) * HEARTBEATS_PER_ELECTION).max(ELECTION_TIMEOUT_MS_MIN)
+}
+
+/// Returns the client URLs in leader preference order, so that those closest to the leader come
+/// first.
+#[must_use]
+pub fn endpoints(manifest: &Manifest) -> Vec<String> {
+    let order = manifest.preference();
+    let mut members: Vec<(&Center, &Member)> = manifest.members().collect();
+    members.sort_by_key(|(center, _)| order.iter().position(|name| *name == center.name));
+    members.iter().map(|(_, member)| client_url(manifest, member)).collect()
+}
+
+/// Returns a member's client URL.
+#[must_use]
+pub fn client_url(manifest: &Manifest, member: &Member) -> String {
+    url(manifest, member, CLIENT_PORT)
+}
+
+/// Returns the name, location and client URL of every member, in file order.
+#[must_use]
+pub fn center_members(manifest: &Manifest) -> Vec<CenterMember> {
+    let member = |(center, member): (&Center, &Member)| CenterMember {
+        name: member.name.clone(),
+        site: center.site.clone(),
+        center: center.name.clone(),
+        client_url: client_url(manifest, member).parse().expect("built from an IP address"),
+    };
+    manifest.members().map(member).collect()
+}
+
+/// Renders the files of every machine. `state` says what a member does if it has no data.
+#[must_use]
+pub fn machines(manifest: &Manifest, state: ClusterState) -> Vec<Machine> {
+    let machine = |(center, member): (&Center, &Member)| {
+        let mut config = config(manifest, center, member);
+        if state == ClusterState::Existing {
+            config += JOIN_EXISTING_LINE;
+        }
+        let mut files = vec![
+            (CONFIG_FILE, config),
+            (UNIT_FILE, unit(manifest, center, member)),
+            (INSTALL_FILE, install(manifest, member)),
+        ];
+        if manifest.kubernetes {
+            files.push((NODE_UNIT_FILE, node_unit(center, member)));
+        }
+        let hosts = [member.address.to_string()]
+            .into_iter()
+            .chain(member.host_name.clone())
+            .chain(manifest.pki().names)
+            .collect();
+        Machine { member: member.name.clone(), hosts, files }
+    };
+    manifest.members().map(machine).collect()
+}
+
+pub(crate) fn url(manifest: &Manifest, member: &Member, port: u16) -> String {
+    url_at(manifest, member.address, port)
+}
+
+pub(super) fn url_at(manifest: &Manifest, address: IpAddr, port: u16) -> String {
+    let scheme = if manifest.tls { "https" } else { "http" };
+    format!("{scheme}://{}", SocketAddr::new(address, port))
+}
+
+/// Formats the voters or the learners as `NAME=URL,...`.
+#[must_use]
+pub fn peers(manifest: &Manifest, are_learners: bool) -> String {
+    let members = manifest.members().filter(|(_, member)| member.learner == are_learners);
+    let peers =
+        members.map(|(_, member)| format!("{}={}", member.name, url(manifest, member, PEER_PORT)));
+    peers.collect::<Vec<_>>().join(",")
+}
+
+/// Returns the lines of every member's configuration on which the plan's RPO depends.
+pub(crate) fn durability_settings(manifest: &Manifest) -> Vec<String> {
+    match manifest.sites().len() {
+        1 => Vec::new(),
+        _ => crate::durability::settings(manifest.durability(), manifest.when_site_lost),
+    }
+}
+
+/// Renders the configuration file of `member`.
+pub(crate) fn config(manifest: &Manifest, center: &Center, member: &Member) -> String {
+    let (client, peer) = (client_url(manifest, member), url(manifest, member, PEER_PORT));
+    // Quoted so that YAML does not parse names like `1` or `no` as non-strings.
+    let preference = manifest.preference();
+    let preference: Vec<String> = preference.iter().map(|name| format!("\"{name}\"")).collect();
+    let mut text = format!(
+        "# Generated by 'tripod center render' for cluster {cluster}. Edit the manifest instead.\n\
+         name: \"{name}\"\n\
+         data-dir: data\n\
+         center: \"{center}\"\n\
+         site: \"{site}\"\n\
+         leader-preference: [{preference}]\n\
+         listen-client-urls: {client}\n\
+         advertise-client-urls: {client}\n\
+         listen-peer-urls: {peer}\n\
+         initial-advertise-peer-urls: {peer}\n\
+         initial-cluster: {voters}\n\
+         initial-cluster-token: \"{cluster}\"\n\
+         heartbeat-interval: {heartbeat}\n\
+         election-timeout: {election}\n",
+        cluster = manifest.cluster.value,
+        name = member.name,
+        center = center.name,
+        site = center.site,
+        preference = preference.join(", "),
+        voters = peers(manifest, false),
+        heartbeat = heartbeat_ms(manifest),
+        election = election_timeout_ms(manifest),
+    );
+    if let Some(bytes) = &manifest.quota_backend_bytes {
+        text += &format!("quota-backend-bytes: {}\n", bytes.value);
+    }
+    if let Some(bytes) = &manifest.max_request_bytes {
+        text += &format!("max-request-bytes: {}\n", bytes.value);
+    }
+    if let Some(bytes) = &manifest.memory_limit_bytes {
+        text += &format!("memory-limit-bytes: {}\n", bytes.value);
+    }
+    if let Some(keys) = manifest.max_delete_keys {
+        text += &format!("max-delete-keys: {keys}\n");
+    }
+    text += "center-members:\n";
+    for member in center_members(manifest) {
+        text += &format!("  - \"{member}\"\n");
+    }
+    if let Some(max) = &manifest.cluster_version_max {
+        text += &format!("cluster-version-max: {}\n", max.value);
+    }
+    let learners = peers(manifest, true);
+    if !learners.is_empty() {
+        text += &format!("initial-learners: {learners}\n");
+    }
+    text += &backup::config_section(manifest);
+    text.extend(durability_settings(manifest).into_iter().map(|line| line + "\n"));
+    if manifest.kubernetes {
+        let listen = SocketAddr::new(member.address, KUBERNETES_PORT);
+        let level = variant_name(&manifest.pod_security);
+        text += &format!("orchestrator:\n  listen: \"{listen}\"\n  pod-security-level: {level}\n");
+        if manifest.is_encrypted() {
+            text += &format!("  encryption-key-file: {ENCRYPTION_KEY_FILE}\n");
+        }
+        if let Some(lifetime) = &manifest.kubernetes_certificate_lifetime {
+            text += &format!(
+                "  certificate-lifetime: {}\n",
+                lifetime.value.split_whitespace().collect::<String>()
+            );
+        }
+        let pools: Vec<String> =
+            manifest.pool_ranges().iter().map(|range| format!("\"{range}\"")).collect();
+        if !pools.is_empty() {
+            text += &format!("  load-balancer-pools: [{}]\n", pools.join(", "));
+        }
+    }
+    text += &section("oidc", manifest.oidc.as_ref().map(|oidc| &oidc.value));
+    text += &manifest.audit_log.render();
+    if manifest.tls {
+        text += "client-cert-roles: true\n";
+        let pki = manifest.pki();
+        if let Some(role) = pki.default_role {
+            text += &format!("client-cert-default-role: {role}\n");
+        }
+        let pair =
+            |prefix, cert, key| format!("  {prefix}cert-file: {cert}\n  {prefix}key-file: {key}\n");
+        let own = |prefix| pair(prefix, CERT_FILE, KEY_FILE);
+        let for_clients = match pki.has_server_certificate() {
+            true => pair("", SERVER_CERT_FILE, SERVER_KEY_FILE) + &own("client-"),
+            false => own(""),
+        };
+        for (port, files) in [("client", for_clients), ("peer", own(""))] {
+            text += &format!(
+                "{port}-transport-security:\n{files}  trusted-ca-file: {CA_FILE}\n  client-cert-auth: true\n"
+            );
+        }
+    }
+    manifest.add_settings(text)
+}
+
+/// Parses a configuration file.
+pub(crate) fn parse(text: &str) -> Result<Config, YamlError> {
+    // Through JSON, for which the binary has compiled both halves already.
+    let decode = |keys: Map<_, _>| serde_json::from_value::<Config>(keys.into());
+    let mut keys = Map::new();
+    for (line, key, value) in input::settings(text)? {
+        let invalid = |error| YamlError { line, message: format!("{key}: {error}") };
+        decode(Map::from_iter([(key.clone(), value.clone())])).map_err(invalid)?;
+        keys.insert(key, value);
+    }
+    Ok(decode(keys).expect("each key is valid"))
+}
+
+/// Renders the settings that are not empty as a section. JSON values are valid YAML.
+pub(super) fn section(name: &str, settings: Option<impl Serialize>) -> String {
+    let Some(settings) = settings else { return String::new() };
+    let settings = serde_json::to_value(settings).expect("the paths are UTF-8");
+    let set = settings.as_object().into_iter().flatten().filter(|(_, value)| *value != "");
+    set.fold(format!("{name}:\n"), |text, (key, value)| text + &format!("  {key}: {value}\n"))
+}
+
+/// Returns an enum variant's name as spelled in the configuration file.
+fn variant_name(variant: &impl Serialize) -> String {
+    let value = serde_json::to_value(variant).ok();
+    value.as_ref().and_then(|value| value.as_str()).unwrap_or_default().to_owned()
+}
+
+/// Returns the arguments of `tripod` that run a machine's node agent in the member's directory.
+#[must_use]
+pub fn node_arguments(center: &Center, member: &Member) -> Vec<String> {
+    let Member { name, address, .. } = member;
+    let node_ip = if address.is_ipv4() { format!("--node-ip {address}") } else { String::new() };
+    let line = format!(
+        "node --kubeconfig {KUBECONFIG_FILE} --name {name} {node_ip} \
+         --label topology.kubernetes.io/region={} --label topology.kubernetes.io/zone={}",
+        center.site, center.name
+    );
+    line.split_whitespace().map(str::to_owned).collect()
+}
+
+/// Renders the node agent's systemd unit.
+fn node_unit(center: &Center, member: &Member) -> String {
+    format!(
+        "# /etc/systemd/system/{NODE_UNIT_FILE}\n\
+         [Unit]\n\
+         Description=Tripod node agent on {name} ({center}, {site})\n\
+         # Not after tripod.service: a fenced member never becomes ready, and the agent uses the others.\n\
+         After=network-online.target\n\
+         Wants=network-online.target\n\
+         \n\
+         [Service]\n\
+         WorkingDirectory=/var/lib/tripod\n\
+         ExecStart=tripod {arguments}\n\
+         Restart=on-failure\n\
+         RestartSec=5\n\
+         # Keep containers running while the agent restarts.\n\
+         KillMode=process\n\
+         \n\
+         [Install]\n\
+         WantedBy=multi-user.target\n",
+        arguments = node_arguments(center, member).join(" "),
+        name = member.name,
+        center = center.name,
+        site = center.site,
+    )
+}
+
+/// Renders the member's systemd unit from that of the package.
+fn unit(manifest: &Manifest, center: &Center, member: &Member) -> String {
+    let (name, cluster, Center { name: center, site, .. }) =
+        (&member.name, manifest.name(), center);
+    // With the `-`, the member starts even if the directory is missing.
+    let backups = backup::directory(manifest).map(|dir| format!("-{dir} ")).unwrap_or_default();
+    include_str!("../../../scripts/package/tripod.service")
+        .replace(
+            "=Tripod member",
+            &format!("=Tripod member {name} of cluster {cluster} ({center}, {site})"),
+        )
+        .replace("ReadWritePaths=", &format!("ReadWritePaths={backups}"))
+}
+
+/// Returns the files that the install script copies to the member's directory, in that order.
+#[must_use]
+pub fn state_files(manifest: &Manifest) -> Vec<&'static str> {
+    let tls = [CA_FILE, CERT_FILE, KEY_FILE].into_iter().filter(|_| manifest.tls);
+    let backup = backup::files(manifest).into_iter().map(|(_, name)| name);
+    let server = [SERVER_CERT_FILE, SERVER_KEY_FILE]
+        .into_iter()
+        .filter(|_| manifest.pki().has_server_certificate());
+    tls.chain(server).chain(backup).chain([MANIFEST_FILE, CONFIG_FILE]).collect()
+}
+
+fn install(manifest: &Manifest, member: &Member) -> String {
+    format!(
+        "#!/bin/sh\n\
+         # Installs and starts member {name}. Run as root, and again after every manifest change.\n\
+         files='{files}'\nunits='{units}'\nbackups='{backups}'\nencrypted={encrypted}\n{script}",
+        name = member.name,
+        files = state_files(manifest).join(" "),
+        units = if manifest.kubernetes { "tripod tripod-node" } else { "tripod" },
+        backups = backup::directory(manifest).unwrap_or_default(),
+        encrypted = manifest.is_encrypted(),
+        script = include_str!("install.sh"),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::centers::deploy::manifest::tests::EXAMPLE;
+
+    fn file(machine: &Machine, name: &str) -> String {
+        machine.files.iter().find(|(file, _)| *file == name).unwrap().1.clone()
+    }
+
+    #[test]
+    fn renders_member_location_and_peers() {
+        let machines = machines(&Manifest::parse(EXAMPLE).unwrap(), ClusterState::Existing);
+        assert_eq!(machines.len(), 7);
+        let state = "initial-cluster-state: existing\n";
+        assert!(file(&machines[3], CONFIG_FILE).ends_with(state));
+        let config = file(&machines[2], CONFIG_FILE);
+        for line in [
+            "name: \"d1\"",
+            "center: \"recovery\"",
+            "site: \"shanghai\"",
+            "leader-preference: [\"production\", \"recovery\", \"remote\"]",
+            "listen-client-urls: https://10.81.2.1:2379",
+            "initial-learners: r2=https://10.81.3.2:2380,r3=https://10.81.3.3:2380",
+            "election-timeout: 1000",
+            "  client-cert-auth: true",
+        ] {
+            assert!(config.lines().any(|actual| actual == line), "{line}: {config}");
+        }
+        assert!(config.contains("default-durability: quorum\nwhen-site-lost: fail\n"), "{config}");
+        let extra = "durability: site\nwhen-site-lost: fall-back\nkubernetes: true\n";
+        let machine = &super::machines(
+            &Manifest::parse(&format!("{EXAMPLE}{extra}")).unwrap(),
+            ClusterState::New,
+        )[2];
+        let config = file(machine, CONFIG_FILE);
+        assert!(
+            config.contains("default-durability: site\nwhen-site-lost: fall-back\n"),
+            "{config}"
+        );
+        assert!(config.contains("orchestrator:\n  listen: \"10.81.2.1:6443\"\n"), "{config}");
+        assert!(!config.contains(state), "{config}");
+        assert!(config.contains("  pod-security-level: baseline\n"), "{config}");
+        let zone = "--label topology.kubernetes.io/zone=recovery\n";
+        assert!(file(machine, NODE_UNIT_FILE).contains(zone));
+        let order = "\nAfter=network-online.target\n";
+        assert!(file(machine, NODE_UNIT_FILE).contains(order), "must not wait for the member");
+        assert!(file(machine, INSTALL_FILE).contains("units='tripod tripod-node'\n"));
+        let plain = Manifest::parse(&format!("{EXAMPLE}\ntls: false\n")).unwrap();
+        let machine = &super::machines(&plain, ClusterState::New)[0];
+        assert!(
+            !file(machine, CONFIG_FILE).contains("https")
+                && !file(machine, INSTALL_FILE).contains("pem")
+        );
+    }
+
+    #[test]
+    fn renders_the_kubernetes_certificate_lifetime() {
+        let parse = |lifetime: &str| {
+            let extra = format!("kubernetes: true\nkubernetes-certificate-lifetime: {lifetime}\n");
+            Manifest::parse(&format!("{EXAMPLE}{extra}"))
+        };
+        let machine = &super::machines(&parse("720h").unwrap(), ClusterState::New)[0];
+        assert!(file(machine, CONFIG_FILE).contains("\n  certificate-lifetime: 720h\n"));
+        assert!(parse("1s").is_err() && parse("soon").is_err());
+    }
+
+    #[test]
+    fn renders_the_load_balancer_pools_of_all_centers() {
+        let example = include_str!("../../../examples/three-center/city-kubernetes.yaml");
+        let config =
+            file(&machines(&Manifest::parse(example).unwrap(), ClusterState::New)[4], CONFIG_FILE);
+        let line = "  load-balancer-pools: [\"production=l2:10.81.1.200-10.81.1.219\", \
+                    \"recovery=l2:10.81.2.200-10.81.2.219\", \"remote=l3:10.81.30.0-10.81.30.15\"]\n";
+        assert!(config.contains(line), "{config}");
+    }
+
+    #[test]
+    fn renders_limits() {
+        let limits =
+            "quota-backend-bytes: 8589934592\nmax-request-bytes: 4194304\nmax-delete-keys: 0\n";
+        let manifest = Manifest::parse(&format!("{EXAMPLE}{limits}")).unwrap();
+        assert!(file(&machines(&manifest, ClusterState::New)[0], CONFIG_FILE).contains(limits));
+        assert!(Manifest::parse(&format!("{EXAMPLE}max-request-bytes: 0\n")).is_err());
+    }
+
+    #[test]
+    fn timeouts_scale_with_inter_site_latency() {
+        let timeouts_for = |ms: &str| {
+            let text = EXAMPLE.replace("between-sites: 30", &format!("between-sites: {ms}"));
+            let manifest = Manifest::parse(&text).unwrap();
+            (heartbeat_ms(&manifest), election_timeout_ms(&manifest))
+        };
+        assert_eq!(timeouts_for("30"), (100, 1_000));
+        assert_eq!(timeouts_for("180.5"), (181, 1_810));
+    }
+
+    #[test]
+    fn endpoints_follow_leader_preference() {
+        let endpoints = endpoints(&Manifest::parse(EXAMPLE).unwrap());
+        assert_eq!(endpoints[0], "https://10.81.1.1:2379");
+        assert_eq!(endpoints.len(), 7);
+    }
+}
