@@ -29,7 +29,7 @@ use tokio::{
     net::TcpStream,
     sync::{Notify, mpsc, oneshot},
 };
-use tripod::net::{
+use tripod_net::{
     frontend::{Frontend, Handlers, HandlersFactory},
     transport::service::{CallContext, HttpBody, HttpHandler, MethodKind, Services, Status},
 };

@@ -61,7 +61,7 @@ strace strace compat system
 systemd-analyze systemd system
 unshare util-linux simulate compat system
 wget wget compat system
-wrk wrk compat system
+wrk wrk system
 zsh zsh system
 PACKAGES
 ! wanted system || [ -x /usr/lib/cni/bridge ] || missing+=(containernetworking-plugins)

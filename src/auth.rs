@@ -32,13 +32,11 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tripod_net::tls::Inventory;
 use tripod_raft::RaftNode;
 use tripod_storage::auth::{Caller, TokenDigest};
 
-use crate::{
-    config::{AuthToken, Config},
-    net::tls::Inventory,
-};
+use crate::config::{AuthToken, Config};
 use jwt::KeyRing;
 use password::Hasher;
 use tokens::Tokens;

@@ -57,6 +57,10 @@ pub use orchestrator::Orchestrator;
 pub use pool_range::PoolRange;
 use serde::{Deserialize, Serialize};
 pub use tls::{Tls, TlsFiles, TlsVersion};
+use tripod_common::{
+    durability::{Durability, WhenSiteLost},
+    role::ClientRole,
+};
 use tripod_storage::{
     engine::DiskOptions,
     log::WalOptions,
@@ -64,11 +68,6 @@ use tripod_storage::{
 };
 pub use url::{Scheme, URLS_MAX, Url, UrlError, Urls};
 pub use validate::ConfigError;
-
-use crate::{
-    durability::{Durability, WhenSiteLost},
-    role::ClientRole,
-};
 
 /// Default member name.
 pub const DEFAULT_NAME: &str = "default";

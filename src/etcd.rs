@@ -1,5 +1,5 @@
 //! The etcd APIs (gRPC and HTTP/JSON), implemented on the in-process client.
-//! [`transport`](crate::net::transport) handles the connections.
+//! [`transport`](tripod_net::transport) handles the connections.
 
 mod convert;
 pub mod descriptors;
@@ -8,5 +8,4 @@ pub mod gateway;
 pub mod grpc;
 pub mod json;
 mod kv;
-pub mod proto;
 pub mod v2;

@@ -57,9 +57,7 @@ mod api;
 pub mod config;
 #[cfg(feature = "centers")]
 pub mod deployment;
-mod durability;
 mod embed;
-mod guarded;
 
 // Internal modules, shared with the binary, tests and benchmarks. They are not a stable API.
 #[doc(hidden)]
@@ -68,9 +66,6 @@ pub mod audit;
 pub mod auth;
 #[doc(hidden)]
 pub mod backup;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod bench;
 #[doc(hidden)]
 pub mod centers;
 #[doc(hidden)]
@@ -78,21 +73,11 @@ pub mod encryption;
 #[doc(hidden)]
 pub mod etcd;
 #[doc(hidden)]
-pub mod fs;
-#[doc(hidden)]
 pub mod metrics;
-#[doc(hidden)]
-pub mod net;
-mod role;
 #[doc(hidden)]
 pub mod server;
 #[doc(hidden)]
 pub mod service;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod table;
-#[doc(hidden)]
-pub mod text;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod undo;
@@ -109,25 +94,23 @@ pub use api::{
 pub use bytes::Bytes;
 #[doc(inline)]
 pub use config::{Config, Tls};
-pub use durability::{Durability, WhenSiteLost};
 pub use embed::{Builder, MemberError, MemberErrorKind, Tripod};
-#[cfg(feature = "grpc-client")]
-#[doc(inline)]
-pub use etcd::proto;
 #[doc(inline)]
 pub use server::State;
+pub use tripod_common::durability::{Durability, WhenSiteLost};
+#[cfg(feature = "grpc-client")]
+#[doc(inline)]
+pub use tripod_proto as proto;
 
 /// Types used by the membership, authentication and maintenance methods of [`Client`].
 pub mod admin {
-    pub use crate::{
-        api::{
-            auth::{Access, Login, Permission},
-            cluster::{LeaderState, Leadership, Member, MemberRole},
-            maintenance::{Alarm, AlarmKind, SiteLoss, Snapshot, Status},
-            quota::{Quota, QuotaStatus},
-        },
-        role::ClientRole,
+    pub use crate::api::{
+        auth::{Access, Login, Permission},
+        cluster::{LeaderState, Leadership, Member, MemberRole},
+        maintenance::{Alarm, AlarmKind, SiteLoss, Snapshot, Status},
+        quota::{Quota, QuotaStatus},
     };
+    pub use tripod_common::role::ClientRole;
 }
 
 /// Access to Kubernetes objects, and custom controllers. See [`Builder::orchestrator`] and

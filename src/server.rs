@@ -32,6 +32,7 @@ pub mod lifecycle;
 mod observe;
 #[cfg(feature = "kubernetes")]
 mod orchestrator;
+pub mod peer_transport;
 mod peers;
 mod publish;
 pub mod restore;
@@ -59,6 +60,7 @@ use supervisor::Supervisor;
 use tokio::sync::watch;
 #[cfg(feature = "kubernetes")]
 use tripod_control_plane::{registry::Registry, runtime::controller::ControllerFactory};
+use tripod_net::frontend::{self, FrontendHandle, Handlers, LocalTask};
 use tripod_raft::{Failure, RaftNode};
 pub use tripod_raft::{Platform, SystemPlatform};
 
@@ -70,10 +72,7 @@ use crate::{
         grpc::{self, Rpc},
         v2::V2,
     },
-    net::{
-        frontend::{self, FrontendHandle, Handlers, LocalTask},
-        peer::TcpTransport,
-    },
+    server::peer_transport::TcpTransport,
     service::{AccessPolicy, Service, v2::V2Service},
 };
 

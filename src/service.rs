@@ -51,6 +51,8 @@ pub(crate) use policy::AccessPolicy;
 pub(crate) use reserved::is_secret_key;
 pub use snapshot::{SNAPSHOTS_MAX, Snapshot};
 pub(crate) use thread::ClientThread;
+use tripod_common::durability::Durability;
+use tripod_net::tls::Inventory;
 pub use tripod_raft::{LeaderState, Leadership};
 use tripod_raft::{ProposeResponse, RaftNode, Submitter};
 pub use tripod_storage::prefix_end;
@@ -63,10 +65,7 @@ use tripod_storage::{
 };
 use watch::dispatcher::Dispatcher;
 
-use crate::{
-    auth::AuthService, centers::member::durability::SitePolicy, durability::Durability,
-    encryption::Encryption, net::tls::Inventory,
-};
+use crate::{auth::AuthService, centers::member::durability::SitePolicy, encryption::Encryption};
 
 /// Overhead of an etcd log entry, which counts toward `max_request_bytes`.
 const ENTRY_OVERHEAD_BYTES: usize = 20;

@@ -27,7 +27,6 @@ use crate::{
     },
     fatal::Fatal,
     heartbeats,
-    idle::release_idle_memory,
     lifecycle::{Bootstrap, Job, Raft, StopMode},
     log::{
         log_store::{DurableIndex, LogStore},
@@ -279,7 +278,7 @@ async fn consensus(inputs: ThreadInputs, ready: &std::sync::mpsc::Sender<Result<
     // repeatedly.
     let is_new = matches!(bootstrap, Bootstrap::New { .. }) && log.has_only_initial_entry();
     tokio::spawn(log.clone().run_deferred_sync());
-    tokio::spawn(release_idle_memory());
+    tokio::spawn(tripod_common::idle::release_idle_memory());
     let raft = match Raft::new(config.node_id, settings, network.clone(), log.clone(), store).await
     {
         Ok(raft) => raft,

@@ -1,5 +1,6 @@
 //! The public client and its key-value calls.
 
+use tripod_common::durability::Durability;
 use tripod_storage::mvcc::validate;
 
 use super::{
@@ -8,7 +9,7 @@ use super::{
     connection::{Attachment, Connection, MemberClient},
     error::Operation::{self, Read, Write},
 };
-use crate::{durability::Durability, service};
+use crate::service;
 
 /// The in-process client of an embedded member. Get it from
 /// [`Tripod::client`](crate::Tripod::client).

@@ -19,12 +19,10 @@ use std::{
 use futures::{FutureExt as _, task::AtomicWaker};
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::watch};
+use tripod_common::durability::Durability;
 
 use super::{Client, Unavailable};
-use crate::{
-    durability::Durability,
-    service::{self, ClientThread},
-};
+use crate::service::{self, ClientThread};
 
 /// The internal client of one run of a member.
 pub(crate) type MemberClient = Arc<service::Service>;

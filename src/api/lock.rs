@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::{sync::watch, time::sleep};
+use tripod_common::durability::Durability;
 use tripod_storage::command::{Command, DeleteRange, Response};
 
 use super::{
@@ -19,10 +20,7 @@ use super::{
     session::{RETRY_BACKOFF, propose_until_applied},
     types::bytes,
 };
-use crate::{
-    durability::Durability,
-    service::{Contender, Patience},
-};
+use crate::service::{Contender, Patience};
 
 /// Interval between local reads of an abandoned key that can still be created.
 const ORPHAN_CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -22,6 +22,7 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep, sleep_until, timeout},
 };
+use tripod_common::durability::Durability;
 use tripod_storage::{
     Rejected,
     command::{Command, Response},
@@ -34,7 +35,7 @@ use super::{
     lease::ttl_seconds,
     types::seconds,
 };
-use crate::{durability::Durability, service};
+use crate::service;
 
 /// Renewals per TTL, as in etcd's client.
 const RENEWALS_PER_TTL: u32 = 3;

@@ -4,8 +4,9 @@ use std::{fmt, str::Utf8Error, time::Duration};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tripod_common::durability::Durability;
 
-use crate::{durability::Durability, service};
+use crate::service;
 
 /// A point in the store's history. A new store is at revision 1, and each write that changes a key
 /// takes a higher one.

@@ -5,8 +5,7 @@ use std::{borrow::Cow, collections::BTreeMap, net::SocketAddr};
 use jiff::Timestamp;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::{Serialize, Serializer};
-
-use crate::net::transport::service::CallContext;
+use tripod_net::transport::service::CallContext;
 
 /// Maximum length of a text field. Clients choose most of them, and longer ones would let a few
 /// requests rotate the evidence away.

@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 
 use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
+use tripod_net::tls::CertificateStatus;
 use tripod_raft::SiteLoss;
 use tripod_storage::version::FormatVersion;
 
@@ -30,7 +31,7 @@ pub use self::{
     upgrade::Upgrade,
 };
 use super::protocol::{Build, MemberReport};
-use crate::{config::CenterMember, net::tls::CertificateStatus};
+use crate::config::CenterMember;
 
 /// Everything that an observer knows about a cluster.
 #[derive(Clone, Debug, Default)]

@@ -3,8 +3,7 @@
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-
-use crate::net::tls::Files;
+use tripod_net::tls::Files;
 
 /// The certificate of a port and whom it trusts, for
 /// [`Builder::client_tls`](crate::Builder::client_tls) and

@@ -359,7 +359,7 @@ impl Config {
         if self.tls_min_version == TlsVersion::Tls13 && !self.cipher_suites.is_empty() {
             return Err(ConfigError::CipherSuites);
         }
-        crate::net::tls::check_cipher_suites(&self.cipher_suites)
+        tripod_net::tls::check_cipher_suites(&self.cipher_suites)
             .map_err(|error| ConfigError::CipherSuite(error.to_string()))?;
         let years = self.self_signed_cert_validity_years;
         if !(1..=SELF_SIGNED_YEARS_MAX).contains(&years) {

@@ -67,7 +67,8 @@ impl Builder {
         let failed = |kind, cause: &dyn std::fmt::Display| {
             MemberError::new(kind, format!("cannot use {}: {cause}", path.display()))
         };
-        let text = crate::text::read(path).map_err(|error| failed(MemberErrorKind::Io, &error))?;
+        let text =
+            tripod_common::text::read(path).map_err(|error| failed(MemberErrorKind::Io, &error))?;
         let config = parse(&text, path.parent().unwrap_or(Path::new("")));
         Ok(Self::with_config(config.map_err(|it| failed(MemberErrorKind::InvalidConfig, &it))?))
     }

@@ -15,6 +15,7 @@ use futures::{
 };
 use parking_lot::Mutex;
 use serde_json::Value;
+use tripod_common::durability::Durability;
 use tripod_control_plane::{
     cache::Change,
     objects::{kinds::Resource, status::Status},
@@ -27,7 +28,6 @@ use crate::{
         Unavailable,
         connection::{Attachment, Connection, Connector, Detached, Revocable},
     },
-    durability::Durability,
     server::Member,
 };
 

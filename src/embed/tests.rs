@@ -167,9 +167,9 @@ async fn serves_tls_and_rejects_incomplete_tls_config() {
     }
     let tripod = generated.start().await.unwrap();
     let address = tripod.client_addrs()[0];
-    let connector = crate::net::tls::Connector::new(
-        crate::net::tls::Settings::default(),
-        crate::net::tls::Trust::Insecure,
+    let connector = tripod_net::tls::Connector::new(
+        tripod_net::tls::Settings::default(),
+        tripod_net::tls::Trust::Insecure,
     );
     let socket = tokio::net::TcpStream::connect(address).await.unwrap();
     connector.unwrap().connect(socket, "127.0.0.1").await.unwrap();

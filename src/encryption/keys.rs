@@ -15,8 +15,7 @@ use ring::{
     rand::{SecureRandom as _, SystemRandom},
 };
 use serde::{Deserialize, Serialize};
-
-use crate::fs::replace_file;
+use tripod_common::fs::replace_file;
 
 /// Maximum size of a key file, which is enough for a thousand keys.
 const FILE_BYTES_MAX: u64 = 64 << 10;
@@ -156,7 +155,7 @@ impl KeyFile {
     pub fn read(path: &Path) -> Result<Self, KeyFileError> {
         let error = |cause| KeyFileError { action: "read", path: path.to_owned(), cause };
         let text = std::fs::File::open(path)
-            .and_then(|file| crate::text::read_from(file, FILE_BYTES_MAX))
+            .and_then(|file| tripod_common::text::read_from(file, FILE_BYTES_MAX))
             .map_err(|cause| error(cause.to_string()))?;
         Self::parse(text).map_err(error)
     }

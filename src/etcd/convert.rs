@@ -9,7 +9,7 @@ use tripod_storage::{
     },
 };
 
-use super::proto::{
+use tripod_proto::{
     etcdserverpb::{self as pb, compare::TargetUnion, request_op, response_op},
     mvccpb,
 };

@@ -8,9 +8,9 @@ use std::{
 use bytes::Bytes;
 use prost::Message as _;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorProto, FileDescriptorSet};
+use tripod_net::transport::service::{MethodName, RpcType};
 
-use super::proto::DESCRIPTORS;
-use crate::net::transport::service::{MethodName, RpcType};
+use tripod_proto::DESCRIPTORS;
 
 #[derive(Debug)]
 struct File {

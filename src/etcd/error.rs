@@ -1,13 +1,11 @@
 //! Maps store errors to gRPC codes, and gRPC codes to HTTP statuses.
 
 use hyper::StatusCode;
+use tripod_net::transport::service::{Cause, ClientVersion, Code, Status};
 use tripod_storage::Rejected;
 
 use super::json::put_string;
-use crate::{
-    net::transport::service::{Cause, ClientVersion, Code, Status},
-    service,
-};
+use crate::service;
 
 /// First minor version (3.N) of etcd's client that retries on another member when a learner returns
 /// `FailedPrecondition`. Older clients expect `Unavailable`.

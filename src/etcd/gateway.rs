@@ -14,7 +14,7 @@
 //!
 //! Source: recorded responses of etcd 3.5.1; `etcdhttp` of later releases for the probes.
 //!
-//! [`Websocket::Open`]: crate::net::transport::service::Websocket::Open
+//! [`Websocket::Open`]: tripod_net::transport::service::Websocket::Open
 
 mod access;
 pub(in crate::etcd) mod body;
@@ -43,6 +43,8 @@ use std::{
 
 use futures::future::LocalBoxFuture;
 use hyper::{Method, Request, Response, StatusCode};
+use tripod_common::role::ClientRole;
+use tripod_net::transport::service::{CallContext, HttpBody, HttpHandler, Services};
 
 #[cfg(feature = "kubernetes")]
 pub(crate) use self::access::is_browser;
@@ -56,10 +58,6 @@ use self::{
     routes::{Route, Routes},
 };
 use super::v2::{self, V2};
-use crate::{
-    net::transport::service::{CallContext, HttpBody, HttpHandler, Services},
-    role::ClientRole,
-};
 
 /// Allowance for non-payload bytes on top of the request size limit.
 /// Source: etcd's `grpcOverheadBytes`.

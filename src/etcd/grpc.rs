@@ -26,23 +26,22 @@ use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 use prost::Message;
 use tokio::{sync::mpsc, time::Duration};
+use tripod_common::{durability::Durability, role::ClientRole};
+use tripod_net::transport::service::{
+    CallContext, Code, MethodKind, Services, SharedMessageCounter, Status,
+};
 use tripod_raft::SlowLogLimiter;
 use tripod_storage::auth::Caller;
 
 use self::methods::{Call, Handler, Method};
-use super::proto::etcdserverpb as pb;
 use crate::{
     audit::AuditLog,
     auth::Credentials,
-    durability::Durability,
     etcd::error::adapt_for_client,
     metrics::calls::{CallMetrics, InFlightCall, ThreadCallMetrics},
-    net::transport::service::{
-        CallContext, Code, MethodKind, Services, SharedMessageCounter, Status,
-    },
-    role::ClientRole,
     service::{AccessPolicy, Budgeted, Header, Service},
 };
+use tripod_proto::etcdserverpb as pb;
 
 /// Settings of the gRPC services.
 #[derive(Clone, Debug)]

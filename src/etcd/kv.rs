@@ -12,7 +12,7 @@
 //!
 //! Invariants:
 //! - the key is the percent-decoded path after `/kv/`, without normalization;
-//! - every call goes through [`Services`](crate::net::transport::service::Services), so
+//! - every call goes through [`Services`](tripod_net::transport::service::Services), so
 //!   authorization and limits match gRPC;
 //! - errors are plain text.
 
@@ -30,6 +30,7 @@ use hyper::{
     header::{self, HeaderName, HeaderValue},
 };
 use prost::Message;
+use tripod_net::transport::service::{CallContext, Cause, Code, HttpBody, Status};
 
 use self::params::Params;
 use crate::{
@@ -40,7 +41,6 @@ use crate::{
             rpc::{malformed, with_deadline},
         },
     },
-    net::transport::service::{CallContext, Cause, Code, HttpBody, Status},
     service::prefix_end,
 };
 

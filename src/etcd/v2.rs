@@ -23,12 +23,12 @@ mod wait;
 use std::sync::Arc;
 
 use hyper::{HeaderMap, Method, Request, Response, StatusCode, Uri};
+use tripod_common::role::ClientRole;
+use tripod_net::transport::service::{HttpBody, Unsent};
 use tripod_storage::v2::{Error, ErrorCode};
 
 use crate::{
     etcd::gateway::form,
-    net::transport::service::{HttpBody, Unsent},
-    role::ClientRole,
     service::{Service, v2::V2Service},
 };
 

@@ -19,8 +19,7 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-
-use crate::net::transport::service::{
+use tripod_net::transport::service::{
     CLIENT_MINOR_VERSIONS, ClientVersion, Code, MessageCounter, MethodKind, MethodName,
     SharedMessageCounter, Status,
 };

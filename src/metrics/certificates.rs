@@ -1,7 +1,9 @@
 //! Metric families for certificates and token keys.
 
+use tripod_net::tls::CertificateStatus;
+
 use super::text::TextEncoder;
-use crate::{net::tls::CertificateStatus, service::Service};
+use crate::service::Service;
 
 pub(super) fn families(text: &mut TextEncoder, client: &Service) {
     let report = client.certificates().report();

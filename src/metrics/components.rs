@@ -2,13 +2,13 @@
 
 use std::sync::atomic::Ordering;
 
+use tripod_common::fs::free_bytes;
 use tripod_raft::{MetricsSnapshot, RaftNode, Status};
 use tripod_storage::{quota::Quota, version::FORMAT_VERSION_MAX};
 
 use super::text::TextEncoder;
 use crate::{
     audit::AuditLog,
-    fs::free_bytes,
     service::{ClientStats, MaintenanceMetrics, Service},
 };
 

@@ -11,6 +11,7 @@ use std::{
 
 use flate2::{Compression, write::GzEncoder};
 use parking_lot::Mutex;
+use tripod_net::transport::service::{MethodKind, RpcType};
 use tripod_raft::{Distribution, MetricsSnapshot, Status};
 use tripod_storage::command::AlarmKind;
 
@@ -22,7 +23,6 @@ use super::{
 };
 use crate::{
     audit::AuditLog,
-    net::transport::service::{MethodKind, RpcType},
     service::{ClientStats, Service},
     version,
 };

@@ -8,6 +8,7 @@ use std::{
 
 use futures::future::LocalBoxFuture;
 use hyper::{Request, Response};
+use tripod_net::transport::service::{CallContext, HttpBody, HttpHandler};
 
 use super::StartError;
 use crate::{
@@ -15,7 +16,6 @@ use crate::{
     centers::protocol::PATH_PREFIX,
     config::Config,
     etcd::v2,
-    net::transport::service::{CallContext, HttpBody, HttpHandler},
 };
 
 /// Opens the member's audit log.

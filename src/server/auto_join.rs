@@ -104,7 +104,7 @@ pub(super) async fn set_data_aside(config: &Config) -> Result<(), StartError> {
         if to.try_exists()? {
             fs::remove_dir_all(&to)?;
         }
-        crate::fs::rename_synced(&from, &to)
+        tripod_common::fs::rename_synced(&from, &to)
     };
     moved.await.map_err(|source| StartError::Io { action, source })
 }

@@ -7,11 +7,10 @@ use std::{
     time::Duration,
 };
 
+use tripod_net::tls::{self, Endpoint, Inventory};
+
 use super::StartError;
-use crate::{
-    config::{Config, Urls},
-    net::tls::{self, Endpoint, Inventory},
-};
+use crate::config::{Config, Urls};
 
 /// Subdirectory of the data directory for generated certificates, as in etcd.
 const GENERATED_DIR: &str = "fixtures";

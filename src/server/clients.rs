@@ -7,21 +7,19 @@ use std::{
     time::Duration,
 };
 
-use super::{GRPC_OVERHEAD_BYTES, StartError, security};
-use crate::{
-    config::{Config, Url},
-    net::{
-        frontend,
-        frontend::{Address, Distribution, Frontend, ListenerConfig, ListenerTls, Protocols},
-        tls::Inventory,
-        transport::{
-            connection::{Http1Limits, Http2},
-            h2::StreamBudget,
-            limits::{Limits, STREAM_BUDGET_BYTES_MAX, STREAMS_MAX},
-            unsent::{UNSENT_BYTES_MAX, UnsentBudget},
-        },
+use tripod_net::{
+    frontend::{self, Address, Distribution, Frontend, ListenerConfig, ListenerTls, Protocols},
+    tls::Inventory,
+    transport::{
+        connection::{Http1Limits, Http2},
+        h2::StreamBudget,
+        limits::{Limits, STREAM_BUDGET_BYTES_MAX, STREAMS_MAX},
+        unsent::{UNSENT_BYTES_MAX, UnsentBudget},
     },
 };
+
+use super::{GRPC_OVERHEAD_BYTES, StartError, security};
+use crate::config::{Config, Url};
 
 /// The part of the memory limit that allows one thread. A sixteenth of it holds the largest request.
 const THREAD_MEMORY_BYTES: u64 = 256 << 20;

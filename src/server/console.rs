@@ -135,7 +135,7 @@ fn observe_membership(client: &Service, overview: Option<&Overview>) -> Observat
     let contact_age_max = UNREACHABLE_ELECTION_TIMEOUTS * node.config().election_timeout();
     let tls = client.certificates().report();
     let free_disk_bytes =
-        crate::fs::free_bytes(&[node.config().data_dir.clone(), node.config().wal_dir()]);
+        tripod_common::fs::free_bytes(&[node.config().data_dir.clone(), node.config().wal_dir()]);
     let near_limits = client.usage().near_limits(node);
     let observe = |(&id, MemberStatus { peer, .. }): (&u64, &MemberStatus)| {
         let mut known = overview.iter().flat_map(|overview| &overview.members);

@@ -2,14 +2,11 @@
 
 use std::{io, path::PathBuf};
 
+use tripod_net::{frontend, tls};
 use tripod_raft::Failure;
 
 use super::{corruption::Mismatch, join::JoinError};
-use crate::{
-    auth::KeyError,
-    config::ConfigError,
-    net::{frontend, tls},
-};
+use crate::{auth::KeyError, config::ConfigError};
 
 /// The reason a member failed to start.
 #[derive(Debug, thiserror::Error)]

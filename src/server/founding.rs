@@ -21,7 +21,7 @@ use tripod_raft::{ClusterInfo, PeerStream};
 use super::{StartError, State, identity, peers};
 use crate::{
     config::Config,
-    net::peer::{PeerListener, PeerSecurity},
+    server::peer_transport::{PeerListener, PeerSecurity},
 };
 
 /// Range of the delay between attempts. Members that start together find each other at once.

@@ -3,14 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::future::LocalBoxFuture;
+use tripod_net::transport::service::{Code, Status};
+use tripod_proto::etcdserverpb::AlarmType;
 use tripod_storage::command::AlarmKind;
 
-use crate::{
-    etcd::{gateway::HealthSource, proto::etcdserverpb::AlarmType},
-    metrics::HealthCounts,
-    net::transport::service::{Code, Status},
-    service::Service,
-};
+use crate::{etcd::gateway::HealthSource, metrics::HealthCounts, service::Service};
 
 /// Timeout for a health check read. Matches etcd's default request timeout.
 const READ_TIMEOUT: Duration = Duration::from_secs(7);

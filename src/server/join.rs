@@ -24,7 +24,7 @@ use tripod_raft::{ClusterInfo, PeerTransport};
 use super::{Dependencies, StartError, State, auto_join, enroll::enroll, founding, identity};
 use crate::{
     config::{ClusterState, Config, InitialCluster, Url, Urls},
-    net::peer::PeerSecurity,
+    server::peer_transport::PeerSecurity,
 };
 
 /// How long to retry, since a newly added member may not be known to all peers yet.

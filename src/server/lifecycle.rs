@@ -4,11 +4,12 @@
 use std::{fmt, pin::pin, time::Duration};
 
 use futures::future::OptionFuture;
+use tripod_net::frontend::FrontendHandle;
 
 use super::{
     Dependencies, MEMBER_DIR, Member, StartError, auto_join, dirs, supervisor::Supervisor,
 };
-use crate::{config::Config, net::frontend::FrontendHandle};
+use crate::config::Config;
 
 /// How long to wait for a member that was stopped during its start to close its files.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -4,6 +4,14 @@ use std::{num::NonZeroUsize, rc::Rc, sync::Arc};
 
 use futures::future::LocalBoxFuture;
 use tokio::sync::Semaphore;
+use tripod_net::{
+    frontend::{self, Frontend, FrontendHandle, Handlers, ListenerConfig, Protocols},
+    tls::Inventory,
+    transport::{
+        connection::{Http1Limits, Http2},
+        service::NoServices,
+    },
+};
 
 use super::{
     StartError, clients, console::ConsoleData, health::Health, security, supervisor::Recovery,
@@ -17,14 +25,6 @@ use crate::{
         gateway::{BrowserAccess, MetricsHandler, Observer},
     },
     metrics::{HealthCounts, MetricsSource, calls::CallMetrics},
-    net::{
-        frontend::{self, Frontend, FrontendHandle, Handlers, ListenerConfig, Protocols},
-        tls::Inventory,
-        transport::{
-            connection::{Http1Limits, Http2},
-            service::NoServices,
-        },
-    },
     service::Service,
 };
 

@@ -36,6 +36,18 @@ use tripod_control_plane::{
     runtime::controller::ControllerFactory,
     settings::{Environment, Settings},
 };
+use tripod_net::{
+    frontend::{
+        BoundFrontend, Frontend, FrontendHandle, Handlers, ListenerConfig, ListenerTls, Protocols,
+        connections_max,
+    },
+    tls::Acceptor,
+    transport::{
+        connection::{Http1Limits, Http2},
+        limits::Limits,
+        service::{CallContext, HttpBody, HttpHandler, LongRunning, NoServices},
+    },
+};
 
 use super::{StartError, thread_local_client};
 use crate::{
@@ -43,18 +55,6 @@ use crate::{
     centers::member::lost,
     config::{Config, Orchestrator},
     etcd::gateway::{BrowserAccess, is_browser},
-    net::{
-        frontend::{
-            BoundFrontend, Frontend, FrontendHandle, Handlers, ListenerConfig, ListenerTls,
-            Protocols, connections_max,
-        },
-        tls::Acceptor,
-        transport::{
-            connection::{Http1Limits, Http2},
-            limits::Limits,
-            service::{CallContext, HttpBody, HttpHandler, LongRunning, NoServices},
-        },
-    },
     service::{
         Service,
         overview::{KubernetesState, Workload},
@@ -132,7 +132,7 @@ impl Host {
         let host = self.clone();
         let run = move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => LocalSet::new().block_on(&runtime, async {
-                tokio::spawn(tripod_raft::release_idle_memory());
+                tokio::spawn(tripod_common::idle::release_idle_memory());
                 task(host.local()).await;
             }),
             Err(error) => tracing::error!(%error, "failed to create the orchestrator runtime"),

@@ -10,15 +10,13 @@ use std::{
 
 use futures::future::join_all;
 use tokio::sync::watch;
+use tripod_net::frontend;
 use tripod_raft::{ClusterInfo, MemberStatus, RaftNode};
 
 use super::{StartError, State};
 use crate::{
     config::{Config, Url},
-    net::{
-        frontend,
-        peer::{PeerListener, PeerSecurity, PeerTimeouts, Plaintext, TcpTransport},
-    },
+    server::peer_transport::{PeerListener, PeerSecurity, PeerTimeouts, Plaintext, TcpTransport},
 };
 
 /// How long a member waits for a quorum before each look for the cause.

@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
+use tripod_net::{
+    frontend::ListenerTls,
+    tls::{Acceptor, Connector, Endpoint, Inventory, Settings, Versions},
+};
+
 use super::{StartError, certificates::Generated};
 use crate::{
     config::{Config, TlsFiles, TlsVersion, Urls},
-    net::{
-        frontend::ListenerTls,
-        peer::{PeerSecurity, PeerTls},
-        tls::{Acceptor, Connector, Endpoint, Inventory, Settings, Versions},
-    },
+    server::peer_transport::{PeerSecurity, PeerTls},
 };
 
 /// ALPN protocols of the client port.

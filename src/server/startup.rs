@@ -32,7 +32,7 @@ use crate::{
         },
     },
     config::{Config, member_id},
-    net::peer::{self, PeerSecurity, TcpTransport},
+    server::peer_transport::{self, PeerSecurity, TcpTransport},
     service::{
         Identity, LeaseService, Limits, Service, overview, v2::V2Service,
         watch::dispatcher::Dispatcher,
@@ -90,7 +90,7 @@ impl StartingMember {
         let node = RaftGuard { node, dir_lock: Some(dir_lock) };
         super::unchecked::register(&node);
         for listener in listeners {
-            peer::serve(&node, listener, peers::timeouts(config))?;
+            peer_transport::serve(&node, listener, peers::timeouts(config))?;
         }
         Ok(Self { node, engine, identity, failed })
     }

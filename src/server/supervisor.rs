@@ -36,6 +36,7 @@ pub(super) use served::now_us;
 pub(super) use state::{Recovery, local_raft_report};
 pub(super) use stored::{check_not_fenced, record_restore};
 use tokio::task::JoinSet;
+use tripod_net::frontend::FrontendHandle;
 use tripod_raft::LogSummary;
 use tripod_storage::{apply::StateMachine, engine::Engine};
 
@@ -49,7 +50,6 @@ use crate::{
         },
     },
     config::Config,
-    net::frontend::FrontendHandle,
 };
 
 /// Interval between checks of the conditions that the supervisor waits for.

@@ -6,10 +6,11 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use tripod_common::fs::rename_synced;
 use tripod_raft::RaftNode;
 use tripod_storage::disk::create_private_file;
 
-use crate::{fs::rename_synced, service::snapshot};
+use crate::service::snapshot;
 
 /// Starts the names of the copies in the member directory.
 const PREFIX: &str = "unchecked-";

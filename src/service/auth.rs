@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use tripod_common::role::ClientRole;
 use tripod_raft::ProposeResponse;
 use tripod_storage::{
     Rejected,
@@ -16,10 +17,7 @@ use tripod_storage::{
 };
 
 use super::{AccessPolicy, ClientResult, Error, Header, Service, reserved};
-use crate::{
-    auth::{Busy, Credentials, TokenError},
-    role::ClientRole,
-};
+use crate::auth::{Busy, Credentials, TokenError};
 
 /// Maximum password checks per login. A concurrent auth change forces a retry.
 const LOGIN_ATTEMPTS_MAX: usize = 10;

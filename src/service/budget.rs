@@ -112,7 +112,7 @@ fn kv_bytes(page: &RangeResponse) -> usize {
 impl MemoryPermit {
     /// Ties the permit to `encoded`, releasing it when the last slice is dropped.
     pub(crate) fn attach_to(self, encoded: Bytes) -> Bytes {
-        crate::guarded::bytes(encoded, self)
+        tripod_common::guarded::bytes(encoded, self)
     }
 }
 

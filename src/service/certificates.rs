@@ -1,7 +1,8 @@
 //! Access to the member's certificate inventory.
 
+use tripod_net::tls::Inventory;
+
 use super::Service;
-use crate::net::tls::Inventory;
 
 impl Service {
     /// Sets the member's inventory, and adds the token keys to it.

@@ -29,6 +29,7 @@ use std::time::Duration;
 use bytes::Bytes;
 pub(crate) use contender::{Contender, Patience};
 pub use election::{ElectionObserver, LeaderKey};
+use tripod_common::durability::Durability;
 use tripod_storage::{
     KeyValue, LeaseId, Revision,
     auth::Caller,
@@ -41,7 +42,6 @@ use super::{
     ClientResult, Error, Header, Service, prefix_end,
     watch::{WatchError, WatchRequest, WatchUpdate, dispatcher::Filters},
 };
-use crate::durability::Durability;
 
 /// TTL of the lease granted to a caller that passes none, as in etcd.
 const DEFAULT_TTL_S: i64 = 60;

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use tripod_common::durability::{Durability, WhenSiteLost};
 use tripod_raft::{CallError, ProposeResponse};
 use tripod_storage::{
     Rejected, Revision,
@@ -11,11 +12,8 @@ use tripod_storage::{
 };
 
 use super::{Error, Service};
-use crate::{
-    centers::member::durability::{
-        CALL_NOT_PROMOTED, CALL_SITE, CONFIRMED, SitePolicy, remote_member_ids,
-    },
-    durability::{Durability, WhenSiteLost},
+use crate::centers::member::durability::{
+    CALL_NOT_PROMOTED, CALL_SITE, CONFIRMED, SitePolicy, remote_member_ids,
 };
 
 /// Backoff between leader RPCs when writes block indefinitely.

@@ -1,9 +1,10 @@
 //! Client errors. Messages match etcd's, because clients compare them.
 
+use tripod_common::role::RoleDenied;
 use tripod_raft::{CallError, MemberError, ProposeError, ReadError};
 use tripod_storage::{Rejected, Revision, mvcc::validate::ValidationError};
 
-use crate::{auth::TokenError, role::RoleDenied};
+use crate::auth::TokenError;
 
 /// An error from a client call. Errors that etcd also has use etcd's message.
 ///

@@ -4,6 +4,7 @@
 //! the request, the certificate and the keys attached to a lease. It runs on the member that
 //! receives the request, so a role is never replicated.
 
+use tripod_common::role::ClientRole;
 use tripod_storage::{
     LeaseId,
     auth::{AccessRequest, Caller},
@@ -11,10 +12,7 @@ use tripod_storage::{
 };
 
 use super::{Error, reserved};
-use crate::{
-    config::{Config, Orchestrator},
-    role::ClientRole,
-};
+use crate::config::{Config, Orchestrator};
 
 /// Reports whether a lease has a key with the given prefix.
 pub(super) type LeaseHasPrefix<'a> = &'a dyn Fn(LeaseId, &str) -> bool;

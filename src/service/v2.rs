@@ -9,6 +9,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tripod_common::durability::Durability;
 use tripod_raft::{ProposeResponse, RaftNode, Submitter};
 use tripod_storage::{
     command::{Command, Response},
@@ -16,7 +17,6 @@ use tripod_storage::{
 };
 
 use super::{Error, Service};
-use crate::durability::Durability;
 
 /// Interval between checks for expired keys, as in etcd.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);

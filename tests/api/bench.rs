@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use tripod::bench::{Op, Plan, Protocol, StopCondition, load};
+use tripod_bench::{Op, Plan, Protocol, StopCondition, load};
 use tripod_test_support::port::Port;
 
 /// A small orchestrator benchmark must pass with generous thresholds and fail when one is exceeded.

@@ -19,7 +19,7 @@ use tokio::{
     net::TcpStream,
     time::timeout,
 };
-use tripod::net::{
+use tripod_net::{
     frontend::{Frontend, FrontendHandle, Handlers, ListenerConfig, ListenerTls, Protocols},
     tls::{Acceptor, Connector, Settings, Trust},
     transport::{

@@ -10,7 +10,7 @@ use std::{io::Read as _, time::Duration};
 use anyhow::{Context as _, Result, ensure};
 use parser::{Families, parse};
 use tokio_stream::StreamExt as _;
-use tripod::etcd::proto::etcdserverpb as pb;
+use tripod_proto::etcdserverpb as pb;
 use tripod_test_support::{
     cluster::{Cluster, Options},
     http::Http,

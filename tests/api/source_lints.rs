@@ -100,9 +100,8 @@ fn references(sources: &[Source], names: &[&str]) -> Vec<String> {
 /// Returns the sources of the `tripod` library crate.
 pub(super) fn library_sources() -> Result<Vec<Source>> {
     let mut sources = sources(&["src"])?;
-    sources.retain(|source| {
-        !source.path.starts_with("src/bin/") && !source.path.starts_with("src/orchestrator/")
-    });
+    let others = ["src/bin/", "src/orchestrator/"];
+    sources.retain(|source| !others.iter().any(|dir| source.path.starts_with(dir)));
     Ok(sources)
 }
 
@@ -124,23 +123,6 @@ fn only_server_and_public_api_depend_on_control_plane() -> Result<()> {
     sources.retain(|source| !allowed.iter().any(|path| source.path.starts_with(path)));
     let findings = references(&sources, &["tripod_control_plane", "crate::orchestrator"]);
     expect_none("unexpected dependencies on the control plane", &findings);
-    Ok(())
-}
-
-#[test]
-fn only_orchestrator_has_crates_under_src() -> Result<()> {
-    let mut manifests = files(&["src"])?;
-    manifests.retain(|path| path.ends_with("/Cargo.toml"));
-    let crates = ["agent", "api", "control-plane"];
-    assert_eq!(manifests, crates.map(|name| format!("src/orchestrator/{name}/Cargo.toml")));
-    Ok(())
-}
-
-/// Serving another API must not require the etcd API.
-#[test]
-fn net_does_not_depend_on_etcd_api() -> Result<()> {
-    let findings = references(&sources(&["src/net"])?, &["etcd::", "crate::etcd", "proto::"]);
-    expect_none("net must not depend on the etcd API", &findings);
     Ok(())
 }
 

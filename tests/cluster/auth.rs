@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use tonic::{Code, Status};
-use tripod::etcd::proto::etcdserverpb as pb;
+use tripod_proto::etcdserverpb as pb;
 use tripod_test_support::{
     auth::{
         MIN_BCRYPT_COST, ROOT_PASSWORD, USER_PASSWORD, add_user, enable, grant_role, login, put,

@@ -3,7 +3,7 @@
 use std::process::{Command, Output};
 
 use anyhow::{Result, ensure};
-use tripod::etcd::proto::etcdserverpb::MemberListRequest;
+use tripod_proto::etcdserverpb::MemberListRequest;
 use tripod_test_support::{
     cluster::{Cluster, Member, Options, START_TIMEOUT},
     tls::{Certificates, client_flags},

@@ -8,7 +8,7 @@ use std::{fs, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use tripod::net::tls::{CertKeyPair, read_cert_info};
+use tripod_net::tls::{CertKeyPair, read_cert_info};
 use tripod_test_support::{tls::now, wait::eventually_blocking};
 
 use self::{

@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use serde_json::json;
-use tripod::etcd::proto::{
+use tripod_proto::{
     etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, RangeRequest},
     v3electionpb::{
         CampaignRequest, CampaignResponse, LeaderRequest, ResignRequest,

@@ -5,7 +5,7 @@ use std::{fs, process::Command, time::Duration};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use tonic::Code;
-use tripod::etcd::proto::etcdserverpb as pb;
+use tripod_proto::etcdserverpb as pb;
 use tripod_test_support::{
     client::{Client, open_ended},
     cluster::{Cluster, Options},

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use tripod::etcd::proto::etcdserverpb::MoveLeaderRequest;
+use tripod_proto::etcdserverpb::MoveLeaderRequest;
 use tripod_test_support::{
     binary::tripod,
     cluster::{Cluster, Options, START_TIMEOUT},

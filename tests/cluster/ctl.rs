@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use tripod::etcd::proto::etcdserverpb::SnapshotRequest;
+use tripod_proto::etcdserverpb::SnapshotRequest;
 use tripod_test_support::{
     cluster::{Cluster, Options, START_TIMEOUT},
     wait::eventually,

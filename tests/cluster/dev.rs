@@ -6,10 +6,8 @@ use anyhow::{Context as _, Result, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::json;
 use tokio::{io::AsyncReadExt as _, net::TcpStream, time::timeout};
-use tripod::{
-    etcd::proto::etcdserverpb::{PutRequest, RangeRequest},
-    net::tls::{Connector, Settings, Trust},
-};
+use tripod_net::tls::{Connector, Settings, Trust};
+use tripod_proto::etcdserverpb::{PutRequest, RangeRequest};
 use tripod_test_support::{
     client::Client,
     cluster::{Cluster, Options},

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use futures::future::try_join_all;
-use tripod::etcd::proto::etcdserverpb::AlarmRequest;
+use tripod_proto::etcdserverpb::AlarmRequest;
 use tripod_test_support::{
     client::Client,
     cluster::{Cluster, Options, START_TIMEOUT},

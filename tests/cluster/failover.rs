@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use tokio::task::JoinHandle;
 use tonic::Code;
-use tripod::etcd::proto::etcdserverpb as pb;
+use tripod_proto::etcdserverpb as pb;
 use tripod_test_support::{
     client::{Client, open_ended},
     cluster::{Cluster, Options, START_TIMEOUT},

@@ -1,7 +1,7 @@
 //! A first start waits for all initial members, so that members without data found no second cluster.
 
 use anyhow::{Context as _, Result, ensure};
-use tripod::etcd::proto::etcdserverpb::{MemberAddRequest, MemberPromoteRequest};
+use tripod_proto::etcdserverpb::{MemberAddRequest, MemberPromoteRequest};
 use tripod_test_support::{
     cluster::{Cluster, Member, Options, START_TIMEOUT},
     wait::eventually,

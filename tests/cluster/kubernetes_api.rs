@@ -17,8 +17,8 @@ use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     task::JoinSet,
 };
-use tripod::etcd::proto::etcdserverpb::MemberAddRequest;
 use tripod_control_plane::ca;
+use tripod_proto::etcdserverpb::MemberAddRequest;
 use tripod_test_support::{
     cluster::{Cluster, Options, START_TIMEOUT},
     kube::Kube,

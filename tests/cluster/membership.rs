@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use tonic::{Code, Status};
-use tripod::etcd::proto::etcdserverpb::{
+use tripod_proto::etcdserverpb::{
     Member as MemberInfo, MemberAddRequest, MemberListRequest, MemberPromoteRequest,
     MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, PutRequest,
 };

@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use tripod::etcd::proto::etcdserverpb::{Durability, MemberListRequest};
+use tripod_proto::etcdserverpb::{Durability, MemberListRequest};
 use tripod_test_support::{
     client::Client,
     cluster::{Cluster, Member, Options, START_TIMEOUT},

@@ -10,10 +10,8 @@ use std::{fs, io::Write as _, process::Stdio, sync::Arc};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use sites::{ALL, EAST, PROMOTE, Sites, TIMEOUT, WEST};
-use tripod::{
-    centers::protocol::{Action, Decision, Phase, RecoveryClient, RequestError, Voter},
-    net::tls::{Connector, Settings, Trust},
-};
+use tripod::centers::protocol::{Action, Decision, Phase, RecoveryClient, RequestError, Voter};
+use tripod_net::tls::{Connector, Settings, Trust};
 use tripod_test_support::{recovery::is_settled, wait::eventually_blocking};
 
 fn keys(writes: &[Value]) -> Vec<&str> {

@@ -5,7 +5,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use tonic::{Code, Status};
-use tripod::etcd::proto::{
+use tripod_proto::{
     etcdserverpb as pb,
     etcdserverpb::{request_op, watch_request::RequestUnion},
 };

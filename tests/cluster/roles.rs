@@ -13,11 +13,9 @@ use tokio::{
 use tokio_tungstenite::{client_async, tungstenite::Message};
 use tripod::{
     centers::deploy::rendered::{CA_FILE, CERT_FILE, CLIENT_PORT, KEY_FILE, PEER_PORT},
-    net::{
-        peer::{PeerTimeouts, PeerTls, TcpTransport},
-        tls::{CertificateAuthority, Connector, Settings, Subject},
-    },
+    server::peer_transport::{PeerTimeouts, PeerTls, TcpTransport},
 };
+use tripod_net::tls::{CertificateAuthority, Connector, Settings, Subject};
 use tripod_raft::ClusterInfo;
 use tripod_test_support::{
     cluster::START_TIMEOUT,

@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tonic::Streaming;
-use tripod::etcd::proto::{
+use tripod_proto::{
     etcdserverpb as pb, etcdserverpb::watch_request::RequestUnion, mvccpb::event::EventType,
 };
 use tripod_test_support::{

@@ -17,7 +17,7 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use serde_json::{Value, json};
 use tonic::Request;
-use tripod::etcd::proto::{
+use tripod_proto::{
     authpb, etcdserverpb as pb,
     v3electionpb::{
         CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,

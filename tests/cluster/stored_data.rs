@@ -20,7 +20,7 @@ use tokio::{
     net::TcpStream,
     time::timeout,
 };
-use tripod::net::tls::{Connector, Settings, Trust};
+use tripod_net::tls::{Connector, Settings, Trust};
 use tripod_storage::version::FORMAT_VERSION_MAX;
 use tripod_test_support::{
     binary::{repository, tripod},

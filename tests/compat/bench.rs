@@ -2,7 +2,11 @@
 
 use std::{path::Path, process::Command, time::Duration};
 
-use tripod::bench::{Progress, compare, compare::Comparison, watch::WatchPlan};
+use tripod_bench::{
+    Progress,
+    compare::{self, Comparison},
+    watch::WatchPlan,
+};
 use tripod_test_support::binary::ServerBinary;
 
 /// Runs a short comparison of etcd with itself for the scenarios that match `only`.

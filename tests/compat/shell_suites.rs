@@ -23,12 +23,6 @@ fn ctl_output_matches_etcdctl() -> Result<()> {
         .arg(tripod()))
 }
 
-/// Checks only that the script works, because numbers from a debug build are meaningless.
-#[test]
-fn wrk_benchmark_runs() -> Result<()> {
-    run(script("benches/json-put.sh").args(["1", "1"]).arg(tripod()))
-}
-
 #[test]
 fn accepts_the_safe_certificates_that_etcd_accepts() -> Result<()> {
     run(script("tests/compat/certificates.py").arg(tripod()))

@@ -3,7 +3,7 @@
 use std::{path::Path, process::Command, sync::Arc};
 
 use anyhow::{Result, ensure};
-use tripod::net::tls::{Connector, Settings, Trust};
+use tripod_net::tls::{Connector, Settings, Trust};
 use tripod_test_support::{
     binary::tool,
     cluster::{Cluster, Options, START_TIMEOUT},

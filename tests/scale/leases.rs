@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
-use tripod::etcd::proto::etcdserverpb::{
+use tripod_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest,
 };
 use tripod_test_support::{
@@ -56,7 +56,7 @@ fn run_mass_expiry() -> Result<bool> {
                 let request = LeaseGrantRequest { ttl: i64::try_from(ttl)?, id: 0 };
                 let id = client.lease().lease_grant(request).await?.into_inner().id;
                 if number % 2 == 0 {
-                    let request = tripod::etcd::proto::etcdserverpb::PutRequest {
+                    let request = tripod_proto::etcdserverpb::PutRequest {
                         key: format!("leased/{number:09}").into(),
                         value: "v".into(),
                         lease: id,

@@ -7,9 +7,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use tempfile::TempDir;
 use tonic::{Code, Status};
-use tripod::etcd::proto::{
-    authpb, etcdserverpb as pb, etcdserverpb::request_op::Request as Operation,
-};
+use tripod_proto::{authpb, etcdserverpb as pb, etcdserverpb::request_op::Request as Operation};
 use tripod_test_support::{
     binary::tripod,
     client::Client,

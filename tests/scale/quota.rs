@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use tonic::{Code, Status};
-use tripod::etcd::proto::{
+use tripod_proto::{
     etcdserverpb as pb,
     etcdserverpb::{RequestOp, TxnRequest, request_op::Request as Operation},
 };

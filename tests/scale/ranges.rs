@@ -15,13 +15,11 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
 use tokio::net::TcpStream;
 use tonic::Code;
-use tripod::{
-    etcd::proto::etcdserverpb::{
-        DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
-        WatchRequest, request_op::Request as Operation, response_op::Response as OpResponse,
-        watch_request::RequestUnion,
-    },
-    net::tls::{Connector, Settings, Trust},
+use tripod_net::tls::{Connector, Settings, Trust};
+use tripod_proto::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
+    WatchRequest, request_op::Request as Operation, response_op::Response as OpResponse,
+    watch_request::RequestUnion,
 };
 use tripod_test_support::{
     client::Client,

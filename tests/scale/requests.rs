@@ -7,7 +7,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use serde_json::{Value, json};
 use tonic::Code;
-use tripod::etcd::proto::{
+use tripod_proto::{
     etcdserverpb as pb,
     etcdserverpb::{RequestOp, TxnRequest, request_op::Request as Operation},
 };

@@ -17,7 +17,7 @@ use prost::Message as _;
 use socket2::{Domain, Socket, Type};
 use tokio::sync::oneshot;
 use tonic::Streaming;
-use tripod::etcd::proto::{
+use tripod_proto::{
     etcdserverpb as pb,
     etcdserverpb::{WatchRequest, WatchResponse, watch_request::RequestUnion},
 };
@@ -127,7 +127,7 @@ async fn expect_events(
     Ok(())
 }
 
-fn event_number(event: &tripod::etcd::proto::mvccpb::Event) -> Result<usize> {
+fn event_number(event: &tripod_proto::mvccpb::Event) -> Result<usize> {
     let value = &event.kv.as_ref().context("event has no key")?.value;
     Ok(std::str::from_utf8(value.get(..9).context("value")?)?.parse()?)
 }
@@ -436,7 +436,7 @@ fn watchers_of_all_streams_take_a_sixteenth_of_the_memory_limit() -> Result<()> 
         let (accepted, growth) = (padded.1 + small.1, target.resident()?.saturating_sub(before));
         eprintln!("{accepted} watchers take {} MiB", mib(growth));
         ensure!((32_000..32_768).contains(&accepted) && growth < SHARE_BYTES * 3 / 2);
-        let request = tripod::etcd::proto::etcdserverpb::OverviewRequest {};
+        let request = tripod_proto::etcdserverpb::OverviewRequest {};
         let near = client.maintenance().overview(request).await?.into_inner().near_limits;
         ensure!(near.iter().any(|it| it.limit == "watcher_memory" && it.percent >= 99), "{near:?}");
         // The first watcher of a stream is accepted in any case.

@@ -23,7 +23,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use tripod::etcd::proto::etcdserverpb::{
+use tripod_proto::etcdserverpb::{
     AlarmRequest, CompactionRequest, DefragmentRequest, StatusRequest, alarm_request::AlarmAction,
 };
 use tripod_test_support::{

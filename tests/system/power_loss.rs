@@ -7,7 +7,7 @@
 use std::{ops::Range, sync::Arc};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use tripod::etcd::proto::etcdserverpb as pb;
+use tripod_proto::etcdserverpb as pb;
 use tripod_test_support::{
     client::Client,
     cluster::{Cluster, Member, Options, START_TIMEOUT},

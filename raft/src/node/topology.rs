@@ -163,6 +163,6 @@ mod tests {
         };
         assert_eq!(surviving(&status), [95, 100]);
         status.members.retain(|id, _| *id < 3);
-        assert_eq!(surviving(&status), [], "single site");
+        assert!(surviving(&status).is_empty(), "single site");
     }
 }

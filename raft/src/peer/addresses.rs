@@ -131,7 +131,7 @@ mod tests {
         let second = addresses.get(2).unwrap();
         assert_eq!(*second.urls, ["http://b"]);
         assert_ne!(first.generation, second.generation);
-        assert_eq!(addresses.update(&membership(&[(1, "http://a"), (2, "http://b")])), []);
+        assert!(addresses.update(&membership(&[(1, "http://a"), (2, "http://b")])).is_empty());
         assert_eq!(addresses.get(2), Some(second.clone()), "nothing changed");
         addresses.insert_if_absent(2, &Peer::from_url("http://older"));
         assert_eq!(addresses.get(2), Some(second.clone()), "already present");

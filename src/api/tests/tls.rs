@@ -4,13 +4,10 @@ use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
 };
+use tripod_net::tls::{self, CertKeyPair, CertificateAuthority, Settings, Subject, Trust};
 
 use super::{cluster::start_cluster, *};
-use crate::{
-    Tls, Tripod,
-    config::TlsFiles,
-    net::tls::{self, CertKeyPair, CertificateAuthority, Settings, Subject, Trust},
-};
+use crate::{Tls, Tripod, config::TlsFiles};
 
 /// Returns the certificate of a new CA, and a key pair that it has issued.
 fn issue() -> (String, CertKeyPair) {

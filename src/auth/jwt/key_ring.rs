@@ -11,14 +11,11 @@ use std::{collections::HashMap, fs, io, path::Path, sync::Arc};
 
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
+use tripod_net::tls::{CertificateReport, CertificateSource};
 use tripod_storage::auth::TokenDigest;
 
 use super::{Claims, Jwt, KeyError, TokenError};
-use crate::{
-    auth::tokens::digest,
-    config::JwtOptions,
-    net::tls::{CertificateReport, CertificateSource},
-};
+use crate::{auth::tokens::digest, config::JwtOptions};
 
 /// Maximum number of files in `trusted-keys`. An invalid token is checked against each.
 const TRUSTED_KEYS_MAX: usize = 8;

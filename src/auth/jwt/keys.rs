@@ -173,7 +173,7 @@ fn scalar<'a>(key: &mut Der<'a>) -> Option<&'a [u8]> {
 
 /// Returns the label and contents of the first PEM block whose label ends with `kind`.
 fn pem_block(pem: &[u8], kind: &str) -> Option<(String, Vec<u8>)> {
-    let pem = crate::text::pem(pem);
+    let pem = tripod_common::text::pem(pem);
     let mut rest = pem.as_str();
     loop {
         let (_, after) = rest.split_once("-----BEGIN ")?;

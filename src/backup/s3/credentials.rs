@@ -12,7 +12,7 @@ pub(super) fn read(path: &Path) -> io::Result<Credentials> {
     if file.metadata()?.permissions().mode() & 0o007 != 0 {
         return Err(io::Error::other("every user can access the file; run chmod 600 on it"));
     }
-    let text = crate::text::read_from(file, FILE_BYTES_MAX)?;
+    let text = tripod_common::text::read_from(file, FILE_BYTES_MAX)?;
     let message = "profile [default] needs aws_access_key_id and aws_secret_access_key";
     parse(&text).ok_or_else(|| io::Error::other(message))
 }

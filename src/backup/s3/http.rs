@@ -9,14 +9,12 @@ use bytes::Bytes;
 use hyper::{Method, Response, StatusCode, Uri, header};
 use rusty_s3::Bucket;
 use tokio::{runtime::Runtime, time::timeout};
-
-use crate::{
-    backup::Error,
-    net::{
-        http_client::{Connection, read_body},
-        tls::{Connector, Settings, Trust},
-    },
+use tripod_net::{
+    http_client::{Connection, read_body},
+    tls::{Connector, Settings, Trust},
 };
+
+use crate::backup::Error;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of one attempt. Enough for a part at 1 Mbit/s.

@@ -9,13 +9,12 @@ use std::{
 };
 
 use anyhow::{Context, bail};
-use tripod::bench::{
-    Observer, Op, Plan, Progress, Protocol, StopCondition, Summary, compare,
-    compare::{Comparison, Filter},
+use tripod_bench::{
+    Observer, Op, Plan, Progress, Protocol, StopCondition, Summary,
+    compare::{self, Comparison, Filter},
     load, orchestrator,
     output::format_thousands,
-    plan,
-    plan::{TlsConnectors, TlsFiles},
+    plan::{self, TlsConnectors, TlsFiles},
     verify,
     watch::WatchPlan,
 };
@@ -437,7 +436,7 @@ fn run_load(args: &LoadArgs) -> anyhow::Result<()> {
         }
     }
     let mut observer = ProgressObserver::new(&plan, plan.stop, "requests");
-    let result = tripod::bench::run(&plan, &mut observer)?;
+    let result = tripod_bench::run(&plan, &mut observer)?;
     observer.progress.finish();
     let mut summary = result.summary;
     if plan.op.writes() && !args.no_verify {

@@ -17,11 +17,9 @@ use std::{
 
 use anyhow::{Context as _, bail};
 use time::OffsetDateTime;
-use tripod::{
-    centers::deploy::{lifetime::Lifetime, manifest::CA_DIR, rendered::MANIFEST_FILE},
-    fs::replace_file,
-    net::tls::{CertInfo, CertificateAuthority, Subject, read_cert_info, revoked_serials},
-};
+use tripod::centers::deploy::{lifetime::Lifetime, manifest::CA_DIR, rendered::MANIFEST_FILE};
+use tripod_common::fs::replace_file;
+use tripod_net::tls::{CertInfo, CertificateAuthority, Subject, read_cert_info, revoked_serials};
 
 use self::authority::Authority;
 pub(crate) use self::rotate::RotateArgs;

@@ -20,7 +20,8 @@ use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, ValueEnum};
 use futures::future::join_all;
 use tokio::time::timeout;
-use tripod::{config::duration, etcd::proto::etcdserverpb::AlarmType};
+use tripod::config::duration;
+use tripod_proto::etcdserverpb::AlarmType;
 use tripod_storage::Rejected;
 
 use self::{follower::Follower, source::Source, target::Target};

@@ -2,8 +2,8 @@
 
 use std::io::{self, IsTerminal, Write};
 
-use tripod::text::printable;
-pub(crate) use tripod::{table::table, text::shell_quote};
+use tripod_common::text::printable;
+pub(crate) use tripod_common::{table::table, text::shell_quote};
 
 /// Writes and flushes `bytes`. They may come from other users, so a terminal gets them as plain text.
 pub(crate) fn write(mut out: impl Write + IsTerminal, bytes: &[u8]) -> io::Result<()> {

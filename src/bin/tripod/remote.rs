@@ -10,7 +10,7 @@ pub(crate) mod password;
 use std::{collections::BTreeMap, ffi::OsString, process::ExitCode};
 
 use clap::Parser;
-use tripod::etcd::proto::etcdserverpb::{
+use tripod_proto::etcdserverpb::{
     Member, MemberListRequest, MoveLeaderRequest, OverviewRequest, OverviewResponse, PutRequest,
     RangeRequest, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
     maintenance_client::MaintenanceClient,

@@ -12,13 +12,11 @@ use std::{collections::BTreeMap, ffi::OsString, os::unix::ffi::OsStrExt as _, pr
 use anyhow::{Context as _, anyhow, ensure};
 use bytes::Bytes;
 use clap::{Args, CommandFactory as _, Parser};
-use tripod::{
-    etcd::proto::etcdserverpb::{LeaseTimeToLiveRequest, RangeRequest},
-    undo::{
-        Decision, Options, Versions, decide,
-        kubernetes::{self, Planner},
-    },
+use tripod::undo::{
+    Decision, Options, Versions, decide,
+    kubernetes::{self, Planner},
 };
+use tripod_proto::etcdserverpb::{LeaseTimeToLiveRequest, RangeRequest};
 use tripod_storage::{LeaseId, Revision};
 
 use self::{

@@ -18,6 +18,7 @@ use std::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 use serde_saphyr::{Location, Spanned};
+use tripod_common::durability::{Durability, WhenSiteLost};
 use tripod_storage::version::FormatVersion;
 
 pub use self::hosts::Member;
@@ -27,7 +28,6 @@ use crate::{
         rules::durability::majority,
     },
     config::{Backup, Oidc, PoolRange, input},
-    durability::{Durability, WhenSiteLost},
 };
 
 /// Subdirectory for the cluster CA. Its key is sufficient to join the cluster.
@@ -338,7 +338,7 @@ impl Manifest {
     /// Like [`Manifest::read`], but also returns the file's text, with the addresses of its host names.
     #[doc(hidden)]
     pub fn read_with_text(path: &Path) -> Result<(Self, String), ReadManifestError> {
-        let text = crate::text::read(path)
+        let text = tripod_common::text::read(path)
             .map_err(|error| ReadManifestError::Io(path.to_owned(), error))?;
         let loaded = Self::load(&text, &hosts::look_up);
         loaded.map_err(|error| ReadManifestError::Invalid(path.to_owned(), error))

@@ -6,8 +6,9 @@ use std::path::PathBuf;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
+use tripod_common::role::ClientRole;
 
-use crate::{config::input, role::ClientRole};
+use crate::config::input;
 
 /// The certificate that a member presents to clients, if it is not its own.
 pub const SERVER_CERT_FILE: &str = "server.pem";

@@ -15,13 +15,11 @@ use faults::Topology;
 pub use faults::{FailureDomain, Fault};
 pub use recovery::{PromotionRpo, Rpo, SiteRecovery};
 use serde::Serialize;
+use tripod_common::durability::{Durability, WhenSiteLost};
 
-use crate::{
-    centers::{
-        deploy::{manifest::Manifest, rendered},
-        rules::preference::{CHECK_INTERVAL, REMOTE_LOST_MIN},
-    },
-    durability::{Durability, WhenSiteLost},
+use crate::centers::{
+    deploy::{manifest::Manifest, rendered},
+    rules::preference::{CHECK_INTERVAL, REMOTE_LOST_MIN},
 };
 
 /// Upper bound of the time to an election, in election timeouts; the lower bound is 1. openraft

@@ -172,7 +172,7 @@ pub fn peers(manifest: &Manifest, are_learners: bool) -> String {
 pub(crate) fn durability_settings(manifest: &Manifest) -> Vec<String> {
     match manifest.sites().len() {
         1 => Vec::new(),
-        _ => crate::durability::settings(manifest.durability(), manifest.when_site_lost),
+        _ => tripod_common::durability::settings(manifest.durability(), manifest.when_site_lost),
     }
 }
 

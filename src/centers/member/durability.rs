@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use tripod_common::durability::{Durability, WhenSiteLost};
 use tripod_raft::{RaftNode, Status};
 
 use self::shared_calls::{FreshCalls, SharedCalls};
@@ -20,7 +21,6 @@ use crate::{
         MemberLocation, can_confirm, majority, members_in_other_sites, remote_members,
     },
     config::Config,
-    durability::{Durability, WhenSiteLost},
 };
 
 /// ID of the leader RPC that waits for remote replication.

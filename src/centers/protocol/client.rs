@@ -6,18 +6,16 @@ use bytes::Bytes;
 use hyper::{Method, Request, body::Incoming};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
+use tripod_net::{
+    http_client::{Connection, read_body},
+    tls::Connector,
+};
 
 use super::{
     ACTION_PATH, Action, ActionResult, DIVERGENCE_PATH, DivergenceRequest, MEMBER_PATH,
     MemberReport,
 };
-use crate::{
-    config::Url,
-    net::{
-        http_client::{Connection, read_body},
-        tls::Connector,
-    },
-};
+use crate::config::Url;
 
 /// Maximum size of a buffered response.
 const RESPONSE_BYTES_MAX: usize = 4 << 20;

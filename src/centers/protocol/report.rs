@@ -6,6 +6,7 @@
 //! The report of a member without the recovery API is derived from its etcd API, and lacks most fields.
 
 use serde::{Deserialize, Serialize};
+use tripod_net::tls::CertificateStatus;
 use tripod_raft::LogSummary;
 use tripod_storage::{
     Revision,
@@ -14,7 +15,7 @@ use tripod_storage::{
 };
 
 use super::Decision;
-use crate::{centers::protocol::Primary, net::tls::CertificateStatus};
+use crate::centers::protocol::Primary;
 
 /// The lifecycle phase of a member's process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -2,9 +2,9 @@
 
 use jiff::Timestamp;
 use serde::Serialize;
+use tripod_net::tls::CertificateStatus;
 
 use super::{NextStep, Observations, Problem, ProblemKind};
-use crate::net::tls::CertificateStatus;
 
 /// The name of the operator's certificate in [`Observations::local_certificates`].
 pub const OPERATOR_CERTIFICATE: &str = "operator";

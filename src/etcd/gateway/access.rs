@@ -11,12 +11,10 @@ use hyper::{
     Request, Response, StatusCode,
     header::{self, HeaderMap, HeaderValue},
 };
+use tripod_net::transport::service::{CallContext, HttpBody, HttpHandler};
 
 use super::response;
-use crate::{
-    config::{Config, Url},
-    net::transport::service::{CallContext, HttpBody, HttpHandler},
-};
+use crate::config::{Config, Url};
 
 /// The web pages and host names that a port accepts. By default, only its own pages.
 #[derive(Clone, Debug, Default)]

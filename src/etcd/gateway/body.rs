@@ -2,9 +2,9 @@
 
 use bytes::{Bytes, BytesMut};
 use hyper::body::Body as _;
+use tripod_net::transport::{body::next_chunk, service::HttpBody};
 
 use super::{BODY_TIMEOUT, DISCARD_BYTES_MAX};
-use crate::net::transport::{body::next_chunk, service::HttpBody};
 
 /// An error reading a request body.
 #[derive(Debug, thiserror::Error)]

@@ -3,12 +3,10 @@
 use std::time::Duration;
 
 use hyper::header::{self, HeaderMap, HeaderName};
+use tripod_common::durability::Durability;
+use tripod_net::transport::service::{CallContext, Status};
 
 use super::response::invalid;
-use crate::{
-    durability::Durability,
-    net::transport::service::{CallContext, Status},
-};
 
 const TOKEN: HeaderName = HeaderName::from_static("grpc-metadata-token");
 const METADATA_AUTHORIZATION: HeaderName = HeaderName::from_static("grpc-metadata-authorization");
@@ -81,7 +79,7 @@ mod tests {
     use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 
     use super::{Duration, from_headers, parse_timeout};
-    use crate::net::transport::service::CallContext;
+    use tripod_net::transport::service::CallContext;
 
     fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
         let pair =

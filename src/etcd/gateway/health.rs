@@ -7,12 +7,11 @@ use std::{collections::HashSet, rc::Rc};
 
 use futures::future::LocalBoxFuture;
 use hyper::{Method, Response, StatusCode, Uri};
+use tripod_net::transport::service::{HttpBody, Status};
+use tripod_proto::etcdserverpb::AlarmType;
 
 use super::{path::query_values, response, version::SERVER_VERSION};
-use crate::{
-    etcd::{json::put_string, proto::etcdserverpb::AlarmType},
-    net::transport::service::{HttpBody, Status},
-};
+use crate::etcd::json::put_string;
 
 /// Member state needed by the health and version endpoints. The server implements it.
 pub trait HealthSource: 'static {

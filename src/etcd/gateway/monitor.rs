@@ -4,9 +4,9 @@ use std::rc::Rc;
 
 use futures::future::LocalBoxFuture;
 use hyper::{Request, Response, StatusCode};
+use tripod_net::transport::service::{CallContext, HttpBody, HttpHandler};
 
 use super::{HealthSource, Observer, health, observe, response};
-use crate::net::transport::service::{CallContext, HttpBody, HttpHandler};
 
 /// Serves only metrics and health.
 #[derive(Clone)]

@@ -8,9 +8,10 @@ use hyper::{
     HeaderMap, Response, StatusCode,
     header::{self, HeaderValue},
 };
+use tripod_net::transport::service::HttpBody;
 
 use super::response;
-use crate::{metrics::CONTENT_TYPE, net::transport::service::HttpBody};
+use crate::metrics::CONTENT_TYPE;
 
 /// The data source of the metrics and debug endpoints. The server implements it.
 pub trait Observer: 'static {

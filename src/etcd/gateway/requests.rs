@@ -17,11 +17,9 @@ use std::{
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
+use tripod_net::transport::{body::next_chunk, service::HttpBody};
 
-use crate::{
-    etcd::json::{Documents, JsonError, MessageId, Schema},
-    net::transport::{body::next_chunk, service::HttpBody},
-};
+use crate::etcd::json::{Documents, JsonError, MessageId, Schema};
 
 /// Input that the streams of a thread may hold, unless two documents can be larger.
 const THREAD_BYTES_MAX: usize = 32 << 20;

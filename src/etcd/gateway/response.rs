@@ -9,11 +9,9 @@ use hyper::{
     body::Body as _,
     header::{self, HeaderMap, HeaderName, HeaderValue},
 };
+use tripod_net::transport::service::{Code, HttpBody, LongRunning, Status, Unsent};
 
-use crate::{
-    etcd::error::{http_status, json_body},
-    net::transport::service::{Code, HttpBody, LongRunning, Status, Unsent},
-};
+use crate::etcd::error::{http_status, json_body};
 
 const METADATA_CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");

@@ -4,6 +4,7 @@ use std::{borrow::BorrowMut, future::Future, time::Duration};
 
 use bytes::Bytes;
 use hyper::{Method, Request, Response, StatusCode};
+use tripod_net::transport::service::{CallContext, Code, HttpBody, Status, Websocket};
 
 use super::{
     Gateway, ResponseFuture,
@@ -14,10 +15,7 @@ use super::{
     response::invalid,
     routes::Route,
 };
-use crate::{
-    etcd::json::{JsonError, Schema},
-    net::transport::service::{CallContext, Code, HttpBody, Status, Websocket},
-};
+use crate::etcd::json::{JsonError, Schema};
 
 /// JSON size from which the underlying response may hold a memory permit.
 const LARGE_RESPONSE_BYTES: usize = 2 << 20;
@@ -87,7 +85,7 @@ impl Gateway {
             return Ok(json.into());
         }
         // Keep the protobuf bytes, and with them their memory permit, until the JSON is sent.
-        Ok(crate::guarded::bytes(json.into(), response))
+        Ok(tripod_common::guarded::bytes(json.into(), response))
     }
 
     /// Reads the request of a call without client streaming and transcodes it to protobuf.

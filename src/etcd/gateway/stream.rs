@@ -19,21 +19,19 @@ use hyper::{
     body::{Body, Frame},
 };
 use tokio::sync::{mpsc, oneshot};
+use tripod_net::transport::{
+    service::{
+        CallContext, Code, HttpBody, MethodKind, STREAM_REQUESTS_MAX, STREAM_RESPONSES_MAX,
+        Services, SharedMessageCounter, Status, Unsent, Websocket,
+    },
+    turns,
+};
 
 use super::{Gateway, body, requests::Requests, response, routes::Route};
-use crate::{
-    etcd::{
-        error::{http_status, json_stream_body},
-        gateway::rpc::{malformed, unknown_method, with_deadline},
-        json::{MessageId, Schema},
-    },
-    net::transport::{
-        service::{
-            CallContext, Code, HttpBody, MethodKind, STREAM_REQUESTS_MAX, STREAM_RESPONSES_MAX,
-            Services, SharedMessageCounter, Status, Unsent, Websocket,
-        },
-        turns,
-    },
+use crate::etcd::{
+    error::{http_status, json_stream_body},
+    gateway::rpc::{malformed, unknown_method, with_deadline},
+    json::{MessageId, Schema},
 };
 
 impl Gateway {

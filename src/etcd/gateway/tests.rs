@@ -22,15 +22,13 @@ use hyper::{
 };
 use prost::Message as _;
 use tokio::{sync::mpsc, task::LocalSet};
+use tripod_net::transport::service::{
+    CallContext, CertificateIdentity, Code, HttpBody, HttpHandler as _, MethodKind, Services,
+    Status,
+};
+use tripod_proto::etcdserverpb as pb;
 
 use super::{Gateway, GatewayConfig, HealthSource};
-use crate::{
-    etcd::proto::etcdserverpb as pb,
-    net::transport::service::{
-        CallContext, CertificateIdentity, Code, HttpBody, HttpHandler as _, MethodKind, Services,
-        Status,
-    },
-};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -364,7 +362,7 @@ fn unfinished_documents_of_all_streams_are_limited() {
             let (sender, body) = open_body();
             sender.send(vec![b'{'; 7 << 20].into()).unwrap();
             let context = CallContext {
-                websocket: crate::net::transport::service::Websocket::Open,
+                websocket: tripod_net::transport::service::Websocket::Open,
                 ..CallContext::default()
             };
             responses.push(fixture.gateway.handle(request("POST", "/v3/watch", body), context));

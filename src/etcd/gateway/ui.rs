@@ -3,9 +3,9 @@
 
 use bytes::Bytes;
 use hyper::{Method, Request, Response, StatusCode, header, header::HeaderValue};
+use tripod_net::transport::service::{CallContext, HttpBody};
 
 use super::{Gateway, Observer, context, response};
-use crate::net::transport::service::{CallContext, HttpBody};
 
 /// The path of the page's data.
 pub(crate) const UI_DATA_PATH: &str = "/ui/data";

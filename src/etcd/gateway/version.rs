@@ -1,9 +1,9 @@
 //! `/version`.
 
 use hyper::{Method, Response, StatusCode};
+use tripod_net::transport::service::HttpBody;
 
 use super::{HealthSource, response};
-use crate::net::transport::service::HttpBody;
 
 /// The etcd release that this server is compatible with.
 pub(super) const SERVER_VERSION: &str = crate::version::ETCD;

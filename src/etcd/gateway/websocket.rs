@@ -4,16 +4,15 @@ use hyper::{
     Request, Response, StatusCode,
     header::{self, HeaderValue},
 };
+use tripod_net::transport::{
+    service::{CallContext, HttpBody, Websocket},
+    websocket::{self, Accepted},
+};
 
 use super::{
     Gateway,
     path::{self, Target},
     response,
-};
-use crate::net::transport::{
-    service::{CallContext, HttpBody, Websocket},
-    websocket,
-    websocket::Accepted,
 };
 
 impl Gateway {

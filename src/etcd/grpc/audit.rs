@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use prost::Message;
+use tripod_net::transport::service::{CallContext, Status};
 use tripod_storage::{auth::Caller, migration::Step};
 
 use super::{Shared, pb};
 use crate::{
     audit::{Event, ObjectRef, Record, Stage, User},
     etcd::error::http_status,
-    net::transport::service::{CallContext, Status},
 };
 
 /// What an administrative call does.

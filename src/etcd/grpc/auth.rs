@@ -1,10 +1,13 @@
 //! `etcdserverpb.Auth`: enabling authentication, logins, users, roles and permissions.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use tripod_net::transport::service::Status;
 use tripod_storage::auth::{PasswordHash, Permission};
 
-use super::{super::proto::authpb, header, pb};
-use crate::{net::transport::service::Status, service::Service};
+use tripod_proto::authpb;
+
+use super::{header, pb};
+use crate::service::Service;
 
 /// Defines handlers whose response contains only a header.
 macro_rules! header_only_handlers {

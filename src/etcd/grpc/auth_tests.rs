@@ -4,13 +4,11 @@
 use std::collections::BTreeSet;
 
 use prost::Message as _;
+use tripod_proto::{authpb, v3electionpb, v3lockpb};
 use tripod_storage::auth::Permission;
 
 use super::*;
-use crate::{
-    Tripod,
-    etcd::proto::{authpb, v3electionpb, v3lockpb},
-};
+use crate::Tripod;
 
 /// The permission that an RPC requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -350,7 +348,7 @@ fn cases() -> Vec<Case> {
 
 /// Returns the path of every RPC in the protobuf descriptors.
 fn all_rpc_paths() -> BTreeSet<String> {
-    let set = prost_types::FileDescriptorSet::decode(crate::etcd::proto::DESCRIPTORS).unwrap();
+    let set = prost_types::FileDescriptorSet::decode(tripod_proto::DESCRIPTORS).unwrap();
     let mut paths = BTreeSet::new();
     for file in &set.file {
         for service in &file.service {
@@ -407,7 +405,7 @@ async fn call_contexts(store: &Tripod) -> Vec<(Identity, CallContext)> {
             CallContext { token: Some(token), ..CallContext::default() }
         };
         let certificate = |name: &str| CallContext {
-            certificate: crate::net::transport::service::CertificateIdentity::with_common_name(
+            certificate: tripod_net::transport::service::CertificateIdentity::with_common_name(
                 name,
             ),
             ..context()

@@ -1,10 +1,9 @@
 //! `etcdserverpb.Cluster`: listing and changing members.
 
+use tripod_net::transport::service::Status;
+
 use super::{header, pb};
-use crate::{
-    net::transport::service::Status,
-    service::{Header, MemberInfo, Service},
-};
+use crate::service::{Header, MemberInfo, Service};
 
 /// As in etcd, the headers of cluster responses carry no revision.
 fn cluster_header(head: Header) -> Option<pb::ResponseHeader> {

@@ -4,23 +4,21 @@ use std::{rc::Rc, time::Duration};
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
+use tripod_net::transport::{
+    service::{CallContext, Code, Status},
+    unsent::Permit,
+};
+use tripod_proto::{
+    v3electionpb as pb,
+    v3electionpb::{
+        CampaignRequest, CampaignResponse, LeaderRequest, LeaderResponse, ProclaimRequest,
+        ProclaimResponse, ResignRequest, ResignResponse,
+    },
+};
 
 use super::{Shared, decode, encode, header, lock::concurrency_status};
 use crate::{
-    etcd::{
-        convert,
-        proto::{
-            v3electionpb as pb,
-            v3electionpb::{
-                CampaignRequest, CampaignResponse, LeaderRequest, LeaderResponse, ProclaimRequest,
-                ProclaimResponse, ResignRequest, ResignResponse,
-            },
-        },
-    },
-    net::transport::{
-        service::{CallContext, Code, Status},
-        unsent::Permit,
-    },
+    etcd::convert,
     service::{Header, LeaderKey, Service},
 };
 

@@ -9,15 +9,13 @@ use std::{rc::Rc, time::Duration};
 
 use bytes::Bytes;
 use tokio::{sync::mpsc, time::sleep};
+use tripod_net::transport::service::{CallContext, Code, Status};
+use tripod_proto::health::{
+    HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus,
+};
 
 use super::{Shared, decode, encode, reflection};
-use crate::{
-    etcd::proto::health::{
-        HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus,
-    },
-    net::transport::service::{CallContext, Code, Status},
-    service::Service,
-};
+use crate::service::Service;
 
 /// Polling interval of a health watch: short enough to track leadership, and cheap even with a
 /// thousand watchers.

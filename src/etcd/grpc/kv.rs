@@ -9,17 +9,16 @@ use prost::{
     encoding::{self, DecodeContext, WireType},
 };
 use tokio::sync::mpsc;
+use tripod_net::transport::service::{CallContext, Code, Status};
+use tripod_proto::etcdserverpb::request_op;
 use tripod_storage::{
     command::RangeResponse,
     mvcc::validate::{self, TXN_DEPTH_MAX, ValidationError},
 };
 
-use super::{
-    super::proto::etcdserverpb::request_op, Shared, decode, decode_error, encode, header, pb,
-};
+use super::{Shared, decode, decode_error, encode, header, pb};
 use crate::{
     etcd::convert,
-    net::transport::service::{CallContext, Code, Status},
     service::{self, Budgeted, Service},
 };
 

@@ -5,12 +5,10 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use tokio::sync::mpsc;
+use tripod_net::transport::service::{CallContext, Status};
 
 use super::{Shared, decode, encode, header, pb};
-use crate::{
-    net::transport::service::{CallContext, Status},
-    service::Service,
-};
+use crate::service::Service;
 
 pub(super) async fn grant(
     client: &Service,

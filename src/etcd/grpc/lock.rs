@@ -1,13 +1,11 @@
 //! `v3lockpb.Lock`.
 
+use tripod_net::transport::service::{Code, Status};
+use tripod_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use tripod_storage::Rejected;
 
 use super::header;
-use crate::{
-    etcd::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse},
-    net::transport::service::{Code, Status},
-    service::{self, Service},
-};
+use crate::service::{self, Service};
 
 /// Converts a lock or election error. etcd implements these services as clients of its own server
 /// and forwards only the message, so the code is always `Unknown`. Errors raised before the call

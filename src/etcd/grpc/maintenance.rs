@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
+use tripod_net::transport::service::{CallContext, Code, Status};
 use tripod_raft::SiteLoss;
 use tripod_storage::{
     Rejected,
@@ -16,7 +17,6 @@ use tripod_storage::{
 
 use super::{Shared, decode, encode, header, pb};
 use crate::{
-    net::transport::service::{CallContext, Code, Status},
     service::{
         Service,
         overview::{MemberOverview, Workload},

@@ -6,15 +6,13 @@ use std::{collections::HashMap, rc::Rc, sync::OnceLock, time::Instant};
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 use tokio::sync::mpsc;
+use tripod_net::transport::service::{CallContext, MethodKind, Status};
 
 use super::{
     IntoWire as _, Shared, auth, cluster, decode, election, health, kv, lease, lock, maintenance,
     reflection, watch,
 };
-use crate::{
-    etcd::error::adapt_for_client,
-    net::transport::service::{CallContext, MethodKind, Status},
-};
+use crate::etcd::error::adapt_for_client;
 
 /// The arguments of a unary handler.
 pub(super) struct Call {
@@ -204,7 +202,8 @@ pub(super) fn find(path: &str) -> Option<&'static Method> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{etcd::descriptors::Descriptors, net::transport::service::RpcType};
+    use crate::etcd::descriptors::Descriptors;
+    use tripod_net::transport::service::RpcType;
 
     #[test]
     fn table_matches_descriptors() {

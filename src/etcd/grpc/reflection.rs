@@ -9,19 +9,15 @@ use std::rc::Rc;
 use bytes::Bytes;
 use prost::Message as _;
 use tokio::sync::mpsc;
+use tripod_net::transport::service::{CallContext, Code, Status};
+use tripod_proto::reflection::{
+    ErrorResponse, ExtensionNumberResponse, FileDescriptorResponse, ListServiceResponse,
+    ServerReflectionRequest, ServerReflectionResponse, ServiceResponse,
+    server_reflection_request::MessageRequest, server_reflection_response::MessageResponse,
+};
 
 use super::{Shared, decode, encode, methods};
-use crate::{
-    etcd::{
-        descriptors::Descriptors,
-        proto::reflection::{
-            ErrorResponse, ExtensionNumberResponse, FileDescriptorResponse, ListServiceResponse,
-            ServerReflectionRequest, ServerReflectionResponse, ServiceResponse,
-            server_reflection_request::MessageRequest, server_reflection_response::MessageResponse,
-        },
-    },
-    net::transport::service::{CallContext, Code, Status},
-};
+use crate::etcd::descriptors::Descriptors;
 
 /// A request only names a symbol or a file, and its response repeats it.
 const REQUEST_BYTES_MAX: usize = 1 << 10;

@@ -9,21 +9,19 @@ use prost::{
     encoding::{WireType, encode_key, encode_varint, encoded_len_varint},
 };
 use tokio::sync::mpsc;
+use tripod_net::transport::{
+    service::{CallContext, OutboxWriter, Status},
+    unsent::{Permit, Unsent},
+};
+use tripod_proto::{etcdserverpb::watch_request::RequestUnion, mvccpb};
 use tripod_storage::{
     KeyValue,
     command::{Event, EventKind},
 };
 
-use super::{
-    super::proto::{etcdserverpb::watch_request::RequestUnion, mvccpb},
-    Shared, decode, encode, header, pb,
-};
+use super::{Shared, decode, encode, header, pb};
 use crate::{
     etcd::convert,
-    net::transport::{
-        service::{CallContext, OutboxWriter, Status},
-        unsent::{Permit, Unsent},
-    },
     service::{
         HeaderFactory,
         watch::{

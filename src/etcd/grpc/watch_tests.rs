@@ -10,19 +10,17 @@ use std::{
 };
 
 use prost::Message as _;
+use tripod_net::transport::{
+    outbox::{Outbox, OutboxWriter},
+    unsent::{Unsent, UnsentBudget},
+};
+use tripod_proto::{
+    etcdserverpb::watch_request::RequestUnion,
+    v3electionpb::{LeaderRequest, LeaderResponse},
+};
 
 use super::*;
-use crate::{
-    Tripod,
-    etcd::proto::{
-        etcdserverpb::watch_request::RequestUnion,
-        v3electionpb::{LeaderRequest, LeaderResponse},
-    },
-    net::transport::{
-        outbox::{Outbox, OutboxWriter},
-        unsent::{Unsent, UnsentBudget},
-    },
-};
+use crate::Tripod;
 
 const OPTIONS: Options = Options {
     slow_request: Duration::MAX,

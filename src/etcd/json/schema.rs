@@ -7,9 +7,9 @@ use prost_types::{
     DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet,
     field_descriptor_proto::{Label, Type},
 };
+use tripod_proto as proto;
 
 use super::wire;
-use crate::etcd::proto;
 
 /// Maximum fields per message. Sizes the per-object tables on the decoder's stack.
 pub(super) const FIELDS_MAX: usize = 16;

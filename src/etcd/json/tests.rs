@@ -4,11 +4,11 @@
 use bytes::Bytes;
 use proptest::{collection::vec, option, prelude::*};
 use prost::Message;
+use tripod_proto::{etcdserverpb as pb, mvccpb};
 
 use super::{
     Documents, JsonError, MESSAGE_DEPTH_MAX, MessageId, SKIP_DEPTH_MAX, Schema, WireError,
 };
-use crate::etcd::proto::{etcdserverpb as pb, mvccpb};
 
 fn id(name: &str) -> MessageId {
     Schema::etcd().message(name).expect(name)

@@ -4,12 +4,10 @@ use hyper::{
     Response, StatusCode,
     header::{self, HeaderValue},
 };
+use tripod_net::transport::service::HttpBody;
+use tripod_proto::{etcdserverpb as pb, mvccpb::KeyValue};
 
 use super::{Call, Gateway, KvError, KvResult, kv_json, response, set_etag, set_header};
-use crate::{
-    etcd::proto::{etcdserverpb as pb, mvccpb::KeyValue},
-    net::transport::service::HttpBody,
-};
 
 /// Default limit of a listing.
 const LIST_KEYS_DEFAULT: i64 = 10_000;

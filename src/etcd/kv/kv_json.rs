@@ -1,8 +1,9 @@
 //! JSON encoding of key-value pairs. Bytes that are not UTF-8 go in a `*_base64` field.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use tripod_proto::mvccpb::KeyValue;
 
-use crate::etcd::{json::put_string, proto::mvccpb::KeyValue};
+use crate::etcd::json::put_string;
 
 /// Appends a key-value pair, omitting the value unless `with_value` is set.
 pub(super) fn put_pair(out: &mut Vec<u8>, kv: &KeyValue, with_value: bool) {

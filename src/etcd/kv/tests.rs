@@ -1,9 +1,9 @@
 //! Unit tests of parameter parsing and encoding. Integration tests cover the endpoints.
 
 use hyper::Method;
+use tripod_proto::mvccpb::KeyValue;
 
 use super::{kv_json, params::Params};
-use crate::etcd::proto::mvccpb::KeyValue;
 
 #[test]
 fn validates_query_parameters() {

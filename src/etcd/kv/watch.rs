@@ -26,23 +26,18 @@ use tokio::{
     sync::{mpsc, oneshot},
     time::{Instant, Interval, MissedTickBehavior},
 };
+use tripod_net::transport::{
+    service::{STREAM_REQUESTS_MAX, STREAM_RESPONSES_MAX, Status, Unsent},
+    turns,
+};
+use tripod_proto::{
+    etcdserverpb as pb,
+    etcdserverpb::watch_request::RequestUnion,
+    mvccpb::{Event, event::EventType},
+};
 
 use super::{Call, Gateway, KvError, KvResult, kv_json, response, set_header};
-use crate::{
-    etcd::{
-        json::put_string,
-        proto::{
-            etcdserverpb as pb,
-            etcdserverpb::watch_request::RequestUnion,
-            mvccpb::{Event, event::EventType},
-        },
-    },
-    net::transport::{
-        service::{STREAM_REQUESTS_MAX, STREAM_RESPONSES_MAX, Status, Unsent},
-        turns,
-    },
-    service::watch::WatchRejection,
-};
+use crate::{etcd::json::put_string, service::watch::WatchRejection};
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
@@ -101,8 +96,8 @@ impl Gateway {
 
 /// Runs the call until it ends or the client disconnects.
 async fn run(
-    services: Rc<dyn crate::net::transport::service::Services>,
-    context: crate::net::transport::service::CallContext,
+    services: Rc<dyn tripod_net::transport::service::Services>,
+    context: tripod_net::transport::service::CallContext,
     (requests, receiver): (mpsc::Sender<Bytes>, mpsc::Receiver<Bytes>),
     first: Bytes,
     responses: mpsc::Sender<Bytes>,

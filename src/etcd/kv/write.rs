@@ -1,20 +1,19 @@
 //! Puts and deletes, optionally conditional on the key's revision.
 
 use hyper::{HeaderMap, Response, StatusCode, header};
+use tripod_net::transport::service::HttpBody;
+use tripod_proto::{
+    etcdserverpb as pb,
+    etcdserverpb::{
+        compare::{CompareResult, CompareTarget, TargetUnion},
+        request_op, response_op,
+    },
+};
 
 use super::{Call, Gateway, KvError, KvResult, response, set_etag, set_header};
-use crate::{
-    etcd::{
-        gateway::{body, body::BodyError, context},
-        proto::{
-            etcdserverpb as pb,
-            etcdserverpb::{
-                compare::{CompareResult, CompareTarget, TargetUnion},
-                request_op, response_op,
-            },
-        },
-    },
-    net::transport::service::HttpBody,
+use crate::etcd::gateway::{
+    body::{self, BodyError},
+    context,
 };
 
 const PUT: &str = "/etcdserverpb.KV/Put";

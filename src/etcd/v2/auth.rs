@@ -2,9 +2,10 @@
 //! roles.
 
 use hyper::{Method, Response, StatusCode};
+use tripod_net::transport::service::HttpBody;
 
 use super::{Head, response, split_first};
-use crate::{etcd::gateway::response::json, net::transport::service::HttpBody};
+use crate::etcd::gateway::response::json;
 
 const ROOT: &str =
     "{\"role\":\"root\",\"permissions\":{\"kv\":{\"read\":[\"/*\"],\"write\":[\"/*\"]}}}";

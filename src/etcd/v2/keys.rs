@@ -1,6 +1,7 @@
 //! The `/v2/keys` endpoint.
 
 use hyper::{Method, Response, StatusCode, header};
+use tripod_net::transport::service::HttpBody;
 use tripod_storage::v2::{Error, ErrorCode};
 
 use super::{
@@ -8,15 +9,11 @@ use super::{
     request::{self, KeyRequest},
     response, wait,
 };
-use crate::{
-    etcd::gateway::{
-        body,
-        body::BodyError,
-        context,
-        form::{Form, is_form},
-        response::json,
-    },
-    net::transport::service::HttpBody,
+use crate::etcd::gateway::{
+    body::{self, BodyError},
+    context,
+    form::{Form, is_form},
+    response::json,
 };
 
 /// Worst-case expansion of form data, with every byte percent-encoded.

@@ -2,6 +2,7 @@
 
 use hyper::{Method, Response, StatusCode, header};
 use serde::Deserialize;
+use tripod_net::transport::service::HttpBody;
 use tripod_storage::auth::Caller;
 
 use super::{Head, V2, response};
@@ -14,7 +15,6 @@ use crate::{
         },
         json::put_string,
     },
-    net::transport::service::HttpBody,
     service::{Error, MemberInfo, MembershipError},
 };
 

@@ -5,11 +5,12 @@ use hyper::{
     Method, Response, StatusCode,
     header::{self, HeaderName, HeaderValue},
 };
+use tripod_common::durability::Durability;
+use tripod_net::transport::service::HttpBody;
 use tripod_storage::v2::{Action, Error, ErrorCode, Event, NodeView};
 
 use super::time;
 use crate::{
-    durability::Durability,
     etcd::{
         gateway::{
             context,
@@ -18,7 +19,6 @@ use crate::{
         },
         json::put_string,
     },
-    net::transport::service::HttpBody,
     service::{
         self,
         v2::{V2Error, V2Position},

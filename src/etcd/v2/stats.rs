@@ -1,11 +1,11 @@
 //! The `/v2/stats` endpoints.
 
 use hyper::{Method, Response, StatusCode};
+use tripod_net::transport::service::HttpBody;
 
 use super::{Head, V2, response, time};
 use crate::{
     etcd::{gateway::response::json, json::put_string},
-    net::transport::service::HttpBody,
     service::v2::now_ns,
 };
 

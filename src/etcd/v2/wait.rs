@@ -5,14 +5,11 @@ use std::future::poll_fn;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::{Response, StatusCode, body::Frame};
+use tripod_net::transport::service::{HttpBody, Unsent};
 use tripod_storage::v2::{NodeView, Watch};
 
 use super::response;
-use crate::{
-    etcd::gateway::response as http_response,
-    net::transport::service::{HttpBody, Unsent},
-    service::v2::V2Position,
-};
+use crate::{etcd::gateway::response as http_response, service::v2::V2Position};
 
 /// Waits for the next event, which all watchers share, and for memory to encode it.
 async fn next_line(watch: &Watch, unsent: &Unsent) -> Option<Bytes> {

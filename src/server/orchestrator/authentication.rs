@@ -10,12 +10,10 @@ use tripod_control_plane::{
     objects::meta::{items, text},
     outbound::{Destination, Identity},
 };
+use tripod_net::tls::in_memory::{self, Roots};
 
 use super::{StartError, network::SystemNetwork, start_error};
-use crate::{
-    config::{Authentication, Config, Oidc},
-    net::tls::in_memory::{self, Roots},
-};
+use crate::config::{Authentication, Config, Oidc};
 
 /// The fields of a webhook's kubeconfig that take effect, for its cluster and its user.
 const CLUSTER_FIELDS: [&str; 3] = ["server", "certificate-authority", "extensions"];
@@ -31,7 +29,7 @@ fn load<T>(
     if path.as_os_str().is_empty() {
         return Ok(None);
     }
-    let parsed = crate::text::read(path).map_err(|error| error.to_string()).and_then(parse);
+    let parsed = tripod_common::text::read(path).map_err(|error| error.to_string()).and_then(parse);
     parsed.map(Some).map_err(|it| start_error(&format!("read --{flag} {}", path.display()), it))
 }
 
@@ -135,7 +133,7 @@ fn webhook(
             ("", path) => fs::read(dir.join(path)).map_err(|it| format!("{field} {path}: {it}")),
             (data, _) => STANDARD.decode(data).map_err(|_| format!("{field}-data is not base64")),
         };
-        read.map(|bytes| crate::text::pem(&bytes))
+        read.map(|bytes| tripod_common::text::pem(&bytes))
     };
     let ca = content(&cluster, "certificate-authority")?;
     let (certificate, key) = (content(&user, "client-certificate")?, content(&user, "client-key")?);

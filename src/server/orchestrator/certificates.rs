@@ -7,9 +7,9 @@ use tripod_control_plane::{
     ca::{CertAndKey, ClusterCa, rotation},
     outbound::Identity,
 };
+use tripod_net::tls::{CertificateStatus, Inventory};
 
 use super::{files::Files, network::SystemNetwork};
-use crate::net::tls::{CertificateStatus, Inventory};
 
 /// The command that `status` suggests with a warning about a CA or a node.
 const ROTATE_COMMAND: &str = "tripod rotate status";

@@ -9,13 +9,11 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use tripod_common::fs::replace_file;
 use tripod_control_plane::ca::CertAndKey;
+use tripod_net::tls::{self, Acceptor, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, Settings};
 
-use crate::{
-    config::Config,
-    fs::replace_file,
-    net::tls::{self, Acceptor, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, Settings},
-};
+use crate::config::Config;
 
 /// Name of the subdirectory of the data directory.
 const DIR: &str = "kubernetes";

@@ -9,11 +9,9 @@ use tripod_control_plane::{
     ca::CertAndKey,
     outbound::{Connection, Identity, Network, Tls, Trust},
 };
+use tripod_net::tls::in_memory::{self, Roots};
 
-use crate::{
-    config::Config,
-    net::tls::in_memory::{self, Roots},
-};
+use crate::config::Config;
 
 /// Implements [`Network`] on the operating system.
 #[derive(Debug)]

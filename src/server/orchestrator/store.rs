@@ -8,6 +8,7 @@ use futures::{
     stream::{self, LocalBoxStream},
 };
 use tokio::sync::watch;
+use tripod_common::durability::Durability;
 use tripod_control_plane::store::{
     MemberStore, Promotion, ROOT, Source, Store, StoreError, WatchEvent, WriteDurability,
     uninterrupted, unwatched,
@@ -20,7 +21,6 @@ use tripod_storage::{
 
 use crate::{
     centers::member::lost,
-    durability::Durability,
     server::encryption::{self, Decryptor, Failure},
     service::{
         Error, Service,
@@ -38,16 +38,6 @@ pub(super) struct StoreClient {
 impl StoreClient {
     pub(super) fn new(client: &Service, quota_bytes: Option<u64>) -> Self {
         Self { client: client.with_durability(Durability::Quorum), quota_bytes }
-    }
-}
-
-impl From<Durability> for WriteDurability {
-    fn from(durability: Durability) -> Self {
-        match durability {
-            Durability::Quorum => Self::Quorum,
-            // Never weaken a level that is not recognized.
-            Durability::Site | Durability::Unknown => Self::Site,
-        }
     }
 }
 

@@ -12,6 +12,11 @@ use hyper::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::sync::mpsc;
+use tripod_common::role::{ClientRole, RoleDenied};
+use tripod_net::{
+    frontend::{FrontendHandle, Handlers},
+    transport::service::{CallContext, HttpBody, HttpHandler, NoServices},
+};
 use tripod_raft::MemberError;
 
 use super::{Recovery, actions, divergence};
@@ -23,11 +28,6 @@ use crate::{
         rules::promotion::Conflict,
     },
     etcd::gateway::{BODY_TIMEOUT, BrowserAccess, UI_DATA_PATH, serve_ui},
-    net::{
-        frontend::{FrontendHandle, Handlers},
-        transport::service::{CallContext, HttpBody, HttpHandler, NoServices},
-    },
-    role::{ClientRole, RoleDenied},
     server::{StartError, audit, clients, console::ConsoleData},
 };
 

@@ -113,7 +113,7 @@ fn test(dirs: &[PathBuf]) -> DiskState {
         }
         None
     });
-    let free_bytes = crate::fs::free_bytes(dirs);
+    let free_bytes = tripod_common::fs::free_bytes(dirs);
     let is_full = free_bytes.is_some_and(|bytes| bytes < FREE_BYTES_MIN);
     let error = error.or_else(|| is_full.then(|| "no space left".to_owned()));
     DiskState { free_bytes, error, missing }

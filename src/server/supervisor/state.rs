@@ -375,7 +375,7 @@ impl Recovery {
         MemberReport {
             build: Some(Build::current()),
             format_version_max: self.config.format_version_max,
-            durability_settings: crate::durability::settings(
+            durability_settings: tripod_common::durability::settings(
                 config.default_durability,
                 config.when_site_lost,
             ),

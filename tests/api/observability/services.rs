@@ -5,7 +5,7 @@ use prost::Message as _;
 use prost_reflect::{DescriptorPool, prost_types::FileDescriptorProto};
 use tokio_stream::StreamExt as _;
 use tonic::{Code, transport::Channel};
-use tripod::etcd::proto::{
+use tripod_proto::{
     health::{
         HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
     },
@@ -140,7 +140,7 @@ async fn serves_v1alpha_reflection() -> Result<()> {
     let path = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo";
     let codec = tonic_prost::ProstCodec::<
         ServerReflectionRequest,
-        tripod::etcd::proto::reflection::ServerReflectionResponse,
+        tripod_proto::reflection::ServerReflectionResponse,
     >::default();
     let requests = tonic::Request::new(tokio_stream::iter([request]));
     let responses = client.streaming(requests, path.parse()?, codec).await?;

@@ -23,7 +23,7 @@ use tokio::{
     runtime::{Builder, Runtime},
     time::timeout,
 };
-use tripod::net::tls::{CertInfo, Connector, Settings, Trust};
+use tripod_net::tls::{CertInfo, Connector, Settings, Trust};
 use tripod_test_support::{wait::eventually_blocking, websocket::base64};
 
 use super::TIMEOUT;

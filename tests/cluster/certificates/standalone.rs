@@ -7,7 +7,7 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use ring::hmac;
 use serde_json::json;
 use tokio::runtime::Runtime;
-use tripod::net::tls::{Connector, Settings, Trust};
+use tripod_net::tls::{Connector, Settings, Trust};
 use tripod_test_support::{
     cluster::{Cluster, Options, START_TIMEOUT},
     http::Http,

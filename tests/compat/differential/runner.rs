@@ -14,7 +14,7 @@ use prost_reflect::{
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tonic::{Status, Streaming};
-use tripod::etcd::proto::DESCRIPTORS;
+use tripod_proto::DESCRIPTORS;
 use tripod_test_support::{
     client::{Client, open_ended},
     cluster::{Cluster, Options},

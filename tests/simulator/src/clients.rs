@@ -8,14 +8,12 @@ use anyhow::{Context as _, Result, ensure};
 use hyper_util::rt::TokioIo;
 use tokio::{net::TcpStream, task::spawn_local, time::timeout};
 use tonic::transport::{Channel, Endpoint};
-use tripod::{
-    centers::deploy::rendered::{CA_FILE, CLIENT_PORT},
-    etcd::proto::{
-        etcdserverpb as pb,
-        etcdserverpb::watch_request::RequestUnion,
-        v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
-    },
-    net::tls::{Connector, Settings, Trust},
+use tripod::centers::deploy::rendered::{CA_FILE, CLIENT_PORT};
+use tripod_net::tls::{Connector, Settings, Trust};
+use tripod_proto::{
+    etcdserverpb as pb,
+    etcdserverpb::watch_request::RequestUnion,
+    v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
 };
 use tripod_test_support::{
     client::{Client, open_ended},

@@ -6,8 +6,8 @@ use anyhow::{Context as _, Result, ensure};
 use tripod::{
     centers::deploy::rendered::PEER_PORT,
     deployment::{Health, MemberState},
-    etcd::proto::etcdserverpb as pb,
 };
+use tripod_proto::etcdserverpb as pb;
 use tripod_test_support::random::Random;
 
 use crate::{
@@ -348,7 +348,7 @@ async fn compare_members() -> Result<u64> {
             member::with(id, |it| it.revision) == revision || revision == 1,
             "the watch on {name} lags"
         );
-        let pair = |kv: &tripod::etcd::proto::mvccpb::KeyValue| {
+        let pair = |kv: &tripod_proto::mvccpb::KeyValue| {
             (kv.key.clone(), crc32c::crc32c(&kv.value), kv.mod_revision, kv.version)
         };
         states.insert((header.cluster_id, pairs.kvs.iter().map(pair).collect::<Vec<_>>()));

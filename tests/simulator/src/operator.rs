@@ -11,8 +11,8 @@ use tripod::{
         Assessment, Coordinator, DataLoss, Health, HttpMembers, LostWrite, Members as _, Progress,
         Values,
     },
-    etcd::proto::etcdserverpb as pb,
 };
+use tripod_proto::etcdserverpb as pb;
 use tripod_test_support::{client::Client, random::Random};
 
 use crate::{

@@ -13,8 +13,8 @@ use tripod::{
     },
     config::CenterMember,
     deployment::{Coordinator, ProblemKind},
-    etcd::proto::etcdserverpb as pb,
 };
+use tripod_proto::etcdserverpb as pb;
 use tripod_test_support::random::Random;
 
 use crate::{

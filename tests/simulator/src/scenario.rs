@@ -8,12 +8,10 @@ use std::{
 };
 
 use tripod::{
-    Config, Durability, WhenSiteLost,
-    admin::ClientRole,
-    centers::deploy::rendered,
+    Config, Durability, WhenSiteLost, admin::ClientRole, centers::deploy::rendered,
     deployment::Manifest,
-    net::tls::{CertificateAuthority, Subject},
 };
+use tripod_net::tls::{CertificateAuthority, Subject};
 use tripod_storage::engine::DiskOptions;
 use tripod_test_support::random::Random;
 

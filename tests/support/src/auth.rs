@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use tonic::{Request, Status};
-use tripod::etcd::proto::{authpb, etcdserverpb as pb};
+use tripod_proto::{authpb, etcdserverpb as pb};
 
 use crate::client::Client;
 

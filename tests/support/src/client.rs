@@ -10,7 +10,7 @@ use tonic::{
     Request, Status, Streaming,
     transport::{Channel, Endpoint},
 };
-use tripod::etcd::proto::{
+use tripod_proto::{
     etcdserverpb as pb,
     etcdserverpb::{
         auth_client::AuthClient, cluster_client::ClusterClient, kv_client::KvClient,

@@ -13,7 +13,8 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use tripod::{encryption::KeyFile, net::tls::Connector};
+use tripod::encryption::KeyFile;
+use tripod_net::tls::Connector;
 
 use crate::{
     binary::ServerBinary, client::Client, concurrency::acquire_permit, http::Http,

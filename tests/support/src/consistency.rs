@@ -72,7 +72,7 @@ pub async fn compact(cluster: &Cluster, changes: &[Change], random: &mut Random)
     if revision < 2 {
         return Ok(());
     }
-    let request = tripod::etcd::proto::etcdserverpb::CompactionRequest { revision, physical: true };
+    let request = tripod_proto::etcdserverpb::CompactionRequest { revision, physical: true };
     let member = random.pick(&cluster.members);
     match member.client().kv().compact(request).await {
         Ok(_) => Ok(()),

@@ -15,10 +15,8 @@ use anyhow::{Context as _, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tripod::{
-    centers::protocol::{MemberReport, Phase, RecoveryClient},
-    net::tls::{Connector, Settings, Trust},
-};
+use tripod::centers::protocol::{MemberReport, Phase, RecoveryClient};
+use tripod_net::tls::{Connector, Settings, Trust};
 
 use crate::{
     binary::tripod,

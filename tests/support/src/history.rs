@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tripod::etcd::proto::mvccpb;
+use tripod_proto::mvccpb;
 
 /// The value and metadata of an existing key.
 #[derive(Clone, Debug, PartialEq, Eq)]

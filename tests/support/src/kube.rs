@@ -16,7 +16,7 @@ use tokio::{
     net::TcpStream,
 };
 use tokio_rustls::client::TlsStream;
-use tripod::net::tls::{Connector, Settings, Trust};
+use tripod_net::tls::{Connector, Settings, Trust};
 
 use crate::http::HttpResponse;
 

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use tripod::etcd::proto::etcdserverpb as pb;
+use tripod_proto::etcdserverpb as pb;
 
 use crate::{
     client::Client,
@@ -102,7 +102,7 @@ async fn contents(client: &Client) -> Result<Contents> {
     for revision in (compacted + 1..=revision).rev().step_by(step) {
         let hash = client.hash_kv(revision).await?.hash;
         let kvs = client.range_all(revision).await?.kvs;
-        let pair = |kv: tripod::etcd::proto::mvccpb::KeyValue| {
+        let pair = |kv: tripod_proto::mvccpb::KeyValue| {
             (kv.key, kv.value, kv.create_revision, kv.version, kv.lease)
         };
         samples.push((revision, hash, kvs.into_iter().map(pair).collect()));

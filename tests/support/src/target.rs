@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::{runtime::Runtime, task::JoinHandle};
-use tripod::etcd::proto::{
+use tripod_proto::{
     etcdserverpb as pb,
     etcdserverpb::{RequestOp, request_op::Request as Operation},
 };

@@ -13,7 +13,7 @@ use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
 };
-use tripod::net::tls::{
+use tripod_net::tls::{
     CertificateAuthority, Connector, Settings, Subject, Trust, Versions, read_cert_info,
 };
 

@@ -15,7 +15,7 @@ use tokio::{
     task::JoinHandle,
 };
 use tonic::Status;
-use tripod::etcd::proto::etcdserverpb as pb;
+use tripod_proto::etcdserverpb as pb;
 
 use crate::{
     client::Client,

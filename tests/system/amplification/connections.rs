@@ -15,7 +15,7 @@ use tokio::{
     net::{TcpListener, TcpStream, UdpSocket},
     time::{sleep, timeout},
 };
-use tripod::net::tls::{Connector, Settings, Trust};
+use tripod_net::tls::{Connector, Settings, Trust};
 use tripod_test_support::{
     cluster::START_TIMEOUT,
     frames::{

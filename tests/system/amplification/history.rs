@@ -3,7 +3,7 @@
 
 use anyhow::{Result, bail, ensure};
 use serde_json::json;
-use tripod::etcd::proto::etcdserverpb::StatusRequest;
+use tripod_proto::etcdserverpb::StatusRequest;
 use tripod_test_support::{namespaces, tenants::Fixture};
 
 use super::{

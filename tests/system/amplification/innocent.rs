@@ -15,9 +15,8 @@ use tokio::{
     sync::oneshot,
     time::{sleep, timeout},
 };
-use tripod::{
-    etcd::proto::etcdserverpb::PutRequest, net::frontend::PREFERRED_CONNECTIONS_MAX_DEFAULT,
-};
+use tripod_net::frontend::PREFERRED_CONNECTIONS_MAX_DEFAULT;
+use tripod_proto::etcdserverpb::PutRequest;
 use tripod_test_support::{auth, client::Client, cluster::START_TIMEOUT};
 
 /// The client must not wait for the tasks of an attack.

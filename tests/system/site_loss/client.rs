@@ -16,13 +16,11 @@ use tonic::{
     codegen::Service,
     transport::{Endpoint, Uri},
 };
-use tripod::{
-    centers::{
-        deploy::rendered::CLIENT_PORT,
-        protocol::{MemberReport, RecoveryClient},
-    },
-    net::tls::{Connector, Settings, Trust},
+use tripod::centers::{
+    deploy::rendered::CLIENT_PORT,
+    protocol::{MemberReport, RecoveryClient},
 };
+use tripod_net::tls::{Connector, Settings, Trust};
 use tripod_test_support::client::{CALL_TIMEOUT, Client};
 
 /// Opens TLS connections to one member.

@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context as _, Result};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
-use tripod::etcd::proto::etcdserverpb as pb;
+use tripod_proto::etcdserverpb as pb;
 use tripod_test_support::{client::Client, wait::eventually};
 
 use super::{TIMEOUT, deployment::Deployment};

@@ -8,10 +8,8 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use tripod::{
-    centers::protocol::DivergenceLine,
-    etcd::proto::{etcdserverpb as pb, mvccpb::KeyValue},
-};
+use tripod::centers::protocol::DivergenceLine;
+use tripod_proto::{etcdserverpb as pb, mvccpb::KeyValue};
 use tripod_test_support::wait::eventually;
 
 use super::{

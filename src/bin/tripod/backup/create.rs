@@ -14,8 +14,8 @@ use tonic::Streaming;
 use tripod::{
     backup::{Exported, Job, Series, Target},
     config::{Backup, Config},
-    etcd::proto::etcdserverpb::{ResponseHeader, SnapshotResponse},
 };
+use tripod_proto::etcdserverpb::{ResponseHeader, SnapshotResponse};
 
 use super::source::{TargetArgs, progress};
 use crate::{

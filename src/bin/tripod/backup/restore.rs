@@ -19,9 +19,9 @@ use tripod::{
     backup::Name,
     centers::deploy::{manifest::Manifest, rendered},
     encryption::{KeyFile, key_id},
-    fs::replace_file,
     server::restore::{ClusterRestore, default_bump},
 };
+use tripod_common::fs::replace_file;
 use tripod_storage::{
     Revision,
     bbolt::Reader,

@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use tripod::bench::{compare, large};
+use tripod_bench::{compare, large};
 
 /// Arguments of `bench large`.
 #[derive(Debug, clap::Args)]

@@ -103,7 +103,11 @@ pub(super) async fn run(args: &ApplyArgs) -> anyhow::Result<()> {
     record(&manifest, &text, dir, &previous)?;
     let kubeconfig = super::kubernetes::kubeconfig_path(dir);
     if manifest.kubernetes && !kubeconfig.exists() {
-        tripod::fs::replace_file(&kubeconfig, machines.kubeconfig().await?.as_bytes(), 0o600)?;
+        tripod_common::fs::replace_file(
+            &kubeconfig,
+            machines.kubeconfig().await?.as_bytes(),
+            0o600,
+        )?;
         stopwatch.print(format_args!("saved the admin kubeconfig as {}", kubeconfig.display()));
     }
     wait_until_healthy(&coordinator, &stopwatch).await?;
@@ -132,7 +136,7 @@ fn record(
         }
     }
     render::write_manifest(text, dir)?;
-    Ok(tripod::fs::replace_file(&dir.join(APPLIED_FILE), text.as_bytes(), 0o644)?)
+    Ok(tripod_common::fs::replace_file(&dir.join(APPLIED_FILE), text.as_bytes(), 0o644)?)
 }
 
 /// Renders into a copy of `dir`, so that a plan changes nothing. Gives the result to `machines`, and

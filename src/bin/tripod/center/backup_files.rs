@@ -3,10 +3,8 @@
 use std::{fs, path::Path};
 
 use anyhow::Context as _;
-use tripod::{
-    centers::deploy::{backup, manifest::Manifest},
-    fs::replace_file,
-};
+use tripod::centers::deploy::{backup, manifest::Manifest};
+use tripod_common::fs::replace_file;
 
 /// The name and content of each copy.
 pub(super) struct BackupFiles(Vec<(&'static str, Vec<u8>)>);

@@ -83,7 +83,7 @@ impl Report {
                 (1..=u16::MAX).map(|number| path.with_extension(format!("{number}.jsonl")));
             fs::rename(path, names.find(|name| !name.exists()).context("too many reports")?)?;
         }
-        Ok(tripod::fs::rename_synced(part, path)?)
+        Ok(tripod_common::fs::rename_synced(part, path)?)
     }
 
     fn print(&self, stopwatch: &Stopwatch, path: Option<&Path>) {

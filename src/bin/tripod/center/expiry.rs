@@ -2,16 +2,14 @@
 
 use std::{fs, path::Path};
 
-use tripod::{
-    centers::{
-        deploy::{
-            manifest::{APPLICATION_DIR, BROWSER_DIR, CLIENT_DIR},
-            rendered::{CA_FILE, CERT_FILE},
-        },
-        status::{Assessment, OPERATOR_CERTIFICATE, Observation},
+use tripod::centers::{
+    deploy::{
+        manifest::{APPLICATION_DIR, BROWSER_DIR, CLIENT_DIR},
+        rendered::{CA_FILE, CERT_FILE},
     },
-    net::tls::CertificateStatus,
+    status::{Assessment, OPERATOR_CERTIFICATE, Observation},
 };
+use tripod_net::tls::CertificateStatus;
 
 /// Returns the clients' certificates in `dir`, and those of the members that did not respond, which
 /// an expired certificate would explain.

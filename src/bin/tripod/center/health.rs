@@ -23,8 +23,8 @@ use tripod::{
     },
     config::CenterMember,
     deployment::{Coordinator, HttpMembers, Members as _},
-    etcd::proto::etcdserverpb::{Member, OverviewResponse, StatusResponse},
 };
+use tripod_proto::etcdserverpb::{Member, OverviewResponse, StatusResponse};
 use tripod_raft::{ReplicationLag, SiteLoss};
 use tripod_storage::version::FormatVersion;
 

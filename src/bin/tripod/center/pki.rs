@@ -3,15 +3,13 @@
 use std::{fs, path::Path};
 
 use anyhow::{Context as _, ensure};
-use tripod::{
-    centers::deploy::{
-        manifest::Manifest,
-        pki::{SERVER_CERT_FILE, SERVER_KEY_FILE},
-        rendered::Machine,
-    },
-    net::tls::{BACKDATE_S, CertKeyPair, CertificateAuthority, Subject, read_cert_info},
-    text,
+use tripod::centers::deploy::{
+    manifest::Manifest,
+    pki::{SERVER_CERT_FILE, SERVER_KEY_FILE},
+    rendered::Machine,
 };
+use tripod_common::text;
+use tripod_net::tls::{BACKDATE_S, CertKeyPair, CertificateAuthority, Subject, read_cert_info};
 
 use crate::certs::authority::{is_due, is_issued_by, parse_leaf};
 

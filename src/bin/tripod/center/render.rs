@@ -21,10 +21,9 @@ use tripod::{
         rendered::{self, CA_FILE, CERT_FILE, KEY_FILE, MANIFEST_FILE},
     },
     config::ClusterState,
-    fs::replace_file,
-    net::tls::{CertKeyPair, CertificateAuthority, Subject},
-    text::shell_quote,
 };
+use tripod_common::{fs::replace_file, text::shell_quote};
+use tripod_net::tls::{CertKeyPair, CertificateAuthority, Subject};
 
 use super::pki;
 use crate::certs::authority::{Authority, CA_KEY_FILE, is_due, parse_leaf};
@@ -352,7 +351,7 @@ fn create_private_dir(dir: &Path) -> anyhow::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use tripod::net::tls::read_cert_info;
+    use tripod_net::tls::read_cert_info;
 
     use super::*;
 

@@ -5,13 +5,11 @@ use std::{path::Path, time::Duration};
 use anyhow::Context as _;
 use futures::future::join_all;
 use tokio::time::timeout;
-use tripod::{
-    centers::deploy::{
-        manifest::{Center, Manifest, Member},
-        rendered,
-    },
-    etcd::proto::etcdserverpb::StatusResponse,
+use tripod::centers::deploy::{
+    manifest::{Center, Manifest, Member},
+    rendered,
 };
+use tripod_proto::etcdserverpb::StatusResponse;
 
 use super::render;
 use crate::remote::RemoteClient;

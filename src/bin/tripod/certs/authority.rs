@@ -11,11 +11,9 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
-use tripod::{
-    centers::{deploy::rendered::CA_FILE, status::EXPIRY_WARNING_S},
-    fs::replace_file,
-    net::tls::{CertInfo, CertKeyPair, CertificateAuthority},
-};
+use tripod::centers::{deploy::rendered::CA_FILE, status::EXPIRY_WARNING_S};
+use tripod_common::fs::replace_file;
+use tripod_net::tls::{CertInfo, CertKeyPair, CertificateAuthority};
 use x509_parser::pem::Pem;
 
 /// The key of the signing CA.
@@ -131,7 +129,7 @@ impl Authority {
 
     /// Returns all CAs that its members and clients trust.
     pub(crate) fn trust_bundle(&self) -> String {
-        let divider = if self.others.is_empty() { "" } else { tripod::net::tls::CLIENTS_ONLY };
+        let divider = if self.others.is_empty() { "" } else { tripod_net::tls::CLIENTS_ONLY };
         [&self.bundle, divider, &self.others].concat()
     }
 
@@ -187,7 +185,8 @@ fn read_others(dir: &Path) -> anyhow::Result<String> {
 }
 
 fn blocks(pem: &str) -> impl Iterator<Item = Pem> {
-    Pem::iter_from_reader(io::Cursor::new(tripod::text::pem(pem.as_bytes()))).map_while(Result::ok)
+    Pem::iter_from_reader(io::Cursor::new(tripod_common::text::pem(pem.as_bytes())))
+        .map_while(Result::ok)
 }
 
 /// Parses the first certificate in `pem`.

@@ -7,15 +7,13 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use tripod::{
-    centers::deploy::{
-        lifetime::Lifetime,
-        manifest::{APPLICATION_DIR, BROWSER_DIR, CA_DIR, CLIENT_DIR, Manifest},
-        rendered::{CA_FILE, CERT_FILE, KEY_FILE},
-    },
-    fs::replace_file,
-    net::tls::{BACKDATE_S, CertInfo, CertKeyPair, Subject, revoked_serials},
+use tripod::centers::deploy::{
+    lifetime::Lifetime,
+    manifest::{APPLICATION_DIR, BROWSER_DIR, CA_DIR, CLIENT_DIR, Manifest},
+    rendered::{CA_FILE, CERT_FILE, KEY_FILE},
 };
+use tripod_common::fs::replace_file;
+use tripod_net::tls::{BACKDATE_S, CertInfo, CertKeyPair, Subject, revoked_serials};
 
 use super::{
     authority::{Authority, is_due, is_issued_by, parse_leaf},

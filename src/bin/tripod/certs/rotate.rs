@@ -13,10 +13,10 @@ use tripod::{
         protocol::{MEMBER_PATH, RaftReport, RecoveryClient, RequestError},
     },
     config::Url,
-    net::tls::{
-        BACKDATE_S, CertificateAuthority, CertificateReport, CertificateStatus, Connector,
-        RELOAD_INTERVAL, Settings, Subject, Trust,
-    },
+};
+use tripod_net::tls::{
+    BACKDATE_S, CertificateAuthority, CertificateReport, CertificateStatus, Connector,
+    RELOAD_INTERVAL, Settings, Subject, Trust,
 };
 
 use super::{

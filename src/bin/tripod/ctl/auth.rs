@@ -1,12 +1,10 @@
 //! The `auth`, `user` and `role` commands.
 
 use prost::Message;
-use tripod::{
-    etcd::proto::{
-        authpb::{Permission, UserAddOptions, permission::Type},
-        etcdserverpb as pb,
-    },
-    service::prefix_end,
+use tripod::service::prefix_end;
+use tripod_proto::{
+    authpb::{Permission, UserAddOptions, permission::Type},
+    etcdserverpb as pb,
 };
 
 use super::{

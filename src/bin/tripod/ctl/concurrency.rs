@@ -12,7 +12,7 @@ use tokio::{
     process::{Child, Command},
     signal::unix::{SignalKind, signal},
 };
-use tripod::etcd::proto::{
+use tripod_proto::{
     etcdserverpb::{RangeRequest, RangeResponse},
     unary,
     v3electionpb::{

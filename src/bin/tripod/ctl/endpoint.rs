@@ -3,7 +3,7 @@
 use std::{path::Path, time::Instant};
 
 use futures::future::join_all;
-use tripod::etcd::proto::etcdserverpb::{
+use tripod_proto::etcdserverpb::{
     AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, HashKvRequest, RangeRequest,
     StatusRequest, alarm_request::AlarmAction,
 };

@@ -7,13 +7,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use tripod::{
-    etcd::proto::etcdserverpb::{
-        CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse,
-        kv_client::KvClient,
-        range_request::{SortOrder, SortTarget},
-    },
-    service::prefix_end,
+use tripod::service::prefix_end;
+use tripod_proto::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse,
+    kv_client::KvClient,
+    range_request::{SortOrder, SortTarget},
 };
 
 use super::{

@@ -3,12 +3,10 @@
 use std::time::Duration;
 
 use futures::future::{OptionFuture, join_all};
-use tripod::{
-    config::Urls,
-    etcd::proto::etcdserverpb::{
-        Member, MemberAddRequest, MemberListRequest, MemberListResponse, MemberPromoteRequest,
-        MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, StatusRequest,
-    },
+use tripod::config::Urls;
+use tripod_proto::etcdserverpb::{
+    Member, MemberAddRequest, MemberListRequest, MemberListResponse, MemberPromoteRequest,
+    MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, StatusRequest,
 };
 
 use super::{

@@ -12,16 +12,14 @@ use std::{cell::Cell, time::Duration};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use tokio::time::sleep;
-use tripod::{
-    etcd::proto::{
-        etcdserverpb::{
-            DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-            WatchCreateRequest, WatchRequest, WatchResponse, request_op::Request,
-            watch_client::WatchClient, watch_request::RequestUnion,
-        },
-        mvccpb::{Event, event::EventType},
+use tripod::service::prefix_end;
+use tripod_proto::{
+    etcdserverpb::{
+        DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
+        WatchRequest, WatchResponse, request_op::Request, watch_client::WatchClient,
+        watch_request::RequestUnion,
     },
-    service::prefix_end,
+    mvccpb::{Event, event::EventType},
 };
 
 use super::{

@@ -10,7 +10,7 @@ mod table;
 use std::time::Duration;
 
 use prost::Message as _;
-use tripod::etcd::proto::etcdserverpb as pb;
+use tripod_proto::etcdserverpb as pb;
 use tripod_storage::etcd::FileStatus;
 
 use super::{
@@ -168,7 +168,7 @@ fn has_locations(members: &[pb::Member]) -> bool {
 
 /// Returns the name of a permission type.
 fn permission_name(kind: i32) -> String {
-    use tripod::etcd::proto::authpb::permission::Type;
+    use tripod_proto::authpb::permission::Type;
 
     Type::try_from(kind).map_or_else(|_| kind.to_string(), |kind| kind.as_str_name().to_owned())
 }

@@ -1,7 +1,7 @@
 //! The `quota` command, which etcdctl lacks.
 
 use clap::{ArgGroup, Args, Subcommand};
-use tripod::etcd::proto::etcdserverpb::{Quota, QuotaListRequest, QuotaSetRequest};
+use tripod_proto::etcdserverpb::{Quota, QuotaListRequest, QuotaSetRequest};
 
 use super::{Session, exit::Exit, print::Output};
 use crate::remote::client::Retry;

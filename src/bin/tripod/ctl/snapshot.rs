@@ -10,13 +10,13 @@ use std::{
 use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
 use tripod::{
-    bench::Progress,
     config::{Config, duration},
     encryption::records::WRITE_KEY,
-    etcd::proto::etcdserverpb::{SnapshotRequest, maintenance_client::MaintenanceClient},
-    fs::rename_synced,
     server::restore::{RestoreOptions, file_status, restore},
 };
+use tripod_bench::Progress;
+use tripod_common::fs::rename_synced;
+use tripod_proto::etcdserverpb::{SnapshotRequest, maintenance_client::MaintenanceClient};
 use tripod_storage::{bbolt::Reader, disk::create_private_file, etcd::read_pairs, prefix_end};
 
 use super::{
@@ -201,7 +201,7 @@ fn restore_file(args: &RestoreArgs) -> Result<(), Exit> {
             "the revision will jump, so that clients read everything again".to_owned(),
             |_| format!("the revision is {}", restored.revision)
         ),
-        tripod::text::shell_quote(&config.data_dir)
+        tripod_common::text::shell_quote(&config.data_dir)
     );
     let write_key = fs::File::open(file).ok().and_then(|it| {
         read_pairs(

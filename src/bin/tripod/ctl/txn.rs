@@ -11,7 +11,7 @@ use std::{
 };
 
 use clap::Parser;
-use tripod::etcd::proto::etcdserverpb::{
+use tripod_proto::etcdserverpb::{
     Compare, RequestOp, TxnRequest,
     compare::{CompareResult, CompareTarget, TargetUnion},
     request_op::Request,
@@ -52,7 +52,7 @@ pub(super) async fn run(session: &Session, args: TxnArgs) -> Result<(), Exit> {
     let request = if stdin().is_terminal() {
         read_request(&mut (1..).zip(stdin().lines()), prompt)?
     } else {
-        let text = tripod::text::read_from(stdin(), INPUT_BYTES_MAX);
+        let text = tripod_common::text::read_from(stdin(), INPUT_BYTES_MAX);
         parse(
             &text.map_err(|error| invalid(format!("cannot read the transaction: {error}")))?,
             prompt,

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use clap::Parser;
 use tokio::{sync::mpsc, time::sleep};
 use tonic::{Request, Status};
-use tripod::etcd::proto::{
+use tripod_proto::{
     etcdserverpb::{
         WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
         watch_client::WatchClient, watch_request::RequestUnion,

@@ -9,10 +9,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use tripod::{
-    config::TlsFiles,
-    net::tls::{BACKDATE_S, CertificateAuthority, Subject},
-};
+use tripod::config::TlsFiles;
+use tripod_net::tls::{BACKDATE_S, CertificateAuthority, Subject};
 
 /// Longer than the process runs.
 const LIFETIME_S: i64 = 10 * 365 * 24 * 3600;

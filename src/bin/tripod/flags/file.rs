@@ -28,7 +28,7 @@ const SECTIONS: &[&str] = &[
 /// Reads the file at `path`.
 pub(super) fn read(path: &str, notices: &mut Vec<Notice>) -> Result<Layer, FlagError> {
     let io = |source| FlagError::ReadFile { path: path.to_owned(), source };
-    let text = tripod::text::read(path).map_err(io)?;
+    let text = tripod_common::text::read(path).map_err(io)?;
     parse_layer(&text, path, notices)
 }
 

@@ -7,15 +7,13 @@ use std::{
 use anyhow::{Context as _, bail};
 use futures::future::BoxFuture;
 use tokio::net::TcpStream;
-use tripod::{
-    config::{LogFormat, LogLevel, LogOutputs, duration},
-    net::tls::{Connector, Settings, Trust},
-};
+use tripod::config::{LogFormat, LogLevel, LogOutputs, duration};
 use tripod_agent::{
     CertificateInfo, CertificateRequest, ClientConfig, Cni, EvictionThresholds, IngressPorts,
     Options, Stream, TlsProvider,
 };
 use tripod_control_plane::ca;
+use tripod_net::tls::{Connector, Settings, Trust};
 
 use crate::{EXIT_FAILURE, logging, output::note, signals::StopSignals};
 

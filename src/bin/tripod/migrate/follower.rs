@@ -8,7 +8,7 @@ use tokio::{
     task::spawn_blocking,
     time::{Instant, timeout_at},
 };
-use tripod::etcd::proto::mvccpb::event::EventType;
+use tripod_proto::mvccpb::event::EventType;
 use tripod_storage::{
     KeyValue, Revision,
     bbolt::Reader,

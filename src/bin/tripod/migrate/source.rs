@@ -14,7 +14,7 @@ use tokio::{
 };
 use tonic::{Code, Status, Streaming};
 use tripod::centers::protocol::RequestError;
-use tripod::etcd::proto::{
+use tripod_proto::{
     etcdserverpb::{
         AlarmMember, AlarmRequest, AlarmType, AuthRoleListRequest, AuthStatusRequest,
         AuthUserListRequest, HashKvRequest, HashKvResponse, LeaseLeasesRequest, LeaseRevokeRequest,

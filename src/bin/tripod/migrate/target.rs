@@ -4,7 +4,7 @@ use std::{cell::Cell, ops::Deref};
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
-use tripod::etcd::proto::{
+use tripod_proto::{
     etcdserverpb::{
         AlarmMember, AlarmType, MigrateRequest, MigrateResponse, RangeRequest, StatusRequest,
     },

@@ -21,10 +21,9 @@ use tonic::{
     service::{Interceptor, interceptor::InterceptedService},
     transport::{Channel, Endpoint},
 };
-use tripod::etcd::proto::{
+use tripod_proto::{
     etcdserverpb::{AuthenticateRequest, MemberListRequest, StatusRequest},
-    unary,
-    unary::Unary,
+    unary::{self, Unary},
 };
 
 use super::{

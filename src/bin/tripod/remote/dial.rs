@@ -13,10 +13,8 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 use tonic::codegen::{Service, http::Uri};
-use tripod::{
-    centers::protocol::RecoveryClient,
-    net::tls::{Connector, Settings, Trust},
-};
+use tripod::centers::protocol::RecoveryClient;
+use tripod_net::tls::{Connector, Settings, Trust};
 
 use super::{error::Error, flags::GlobalFlags};
 
@@ -146,7 +144,7 @@ mod tests {
     use std::{fs, path::Path};
 
     use tokio::{io::AsyncWriteExt as _, net::TcpListener};
-    use tripod::net::tls::{Acceptor, CertificateAuthority, Subject};
+    use tripod_net::tls::{Acceptor, CertificateAuthority, Subject};
 
     use super::*;
 

@@ -1,14 +1,12 @@
 //! Applies a previewed undo in two passes: the first checks every key, the second writes.
 
 use anyhow::{Context as _, ensure};
-use tripod::{
-    bench::Progress,
-    etcd::proto::etcdserverpb::{
-        Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-        compare::{CompareResult, CompareTarget, TargetUnion},
-        request_op::Request,
-    },
-    undo::{Batch, Decision, Effect, Options, Step, Verdict, Write},
+use tripod::undo::{Batch, Decision, Effect, Options, Step, Verdict, Write};
+use tripod_bench::Progress;
+use tripod_proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    compare::{CompareResult, CompareTarget, TargetUnion},
+    request_op::Request,
 };
 use tripod_storage::{KeyValue, Revision};
 

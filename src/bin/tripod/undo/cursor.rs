@@ -4,11 +4,8 @@ use std::{collections::VecDeque, fs::File, path::Path};
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
-use tripod::{
-    etcd::proto::{etcdserverpb::RangeRequest, mvccpb},
-    service::prefix_end,
-    undo::Versions,
-};
+use tripod::{service::prefix_end, undo::Versions};
+use tripod_proto::{etcdserverpb::RangeRequest, mvccpb};
 use tripod_storage::{KeyValue, Revision, bbolt::Reader, etcd::read_pairs};
 
 use crate::remote::{

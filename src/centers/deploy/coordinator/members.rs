@@ -10,6 +10,7 @@ use futures::{
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
+use tripod_net::tls::{Connector, Settings, Trust};
 
 use super::OpenError;
 use crate::{
@@ -24,7 +25,6 @@ use crate::{
         },
     },
     config::{CenterMember, Tls, TlsFiles},
-    net::tls::{Connector, Settings, Trust},
 };
 
 /// Maximum size of a line of a divergence report: a key and a value, encoded.

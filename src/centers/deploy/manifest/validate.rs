@@ -3,15 +3,13 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use serde_saphyr::{Location, Spanned};
+use tripod_common::durability::Durability;
 use tripod_storage::version::{FORMAT_VERSION_MAX, FORMAT_VERSION_MIN};
 
 use super::{
     APPLICATION_DIR, BROWSER_DIR, CA_DIR, CLIENT_DIR, Manifest, ManifestError, Role, invalid,
 };
-use crate::{
-    config::{Backup, ConfigError, Orchestrator, PoolRange},
-    durability::Durability,
-};
+use crate::config::{Backup, ConfigError, Orchestrator, PoolRange};
 
 /// Maximum length of a cluster, center, site or member name. Names are used as labels and host
 /// names.

@@ -1,7 +1,8 @@
 //! Tests of WebSocket upgrades and of calls over a WebSocket.
 
+use tripod_net::transport::service::{CertificateIdentity, Websocket};
+
 use super::*;
-use crate::net::transport::service::{CertificateIdentity, Websocket};
 
 /// Sends a WebSocket upgrade request.
 async fn handshake(

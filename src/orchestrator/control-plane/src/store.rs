@@ -79,6 +79,16 @@ pub enum WriteDurability {
     Site,
 }
 
+impl From<tripod_common::durability::Durability> for WriteDurability {
+    fn from(durability: tripod_common::durability::Durability) -> Self {
+        match durability {
+            tripod_common::durability::Durability::Quorum => Self::Quorum,
+            // Never weaken a level that is not recognized.
+            _ => Self::Site,
+        }
+    }
+}
+
 /// A per-thread handle to the key-value store.
 pub trait Store: Debug + Send + Sync {
     /// Reads a range. A `linearizable` read reflects all previously acknowledged writes.

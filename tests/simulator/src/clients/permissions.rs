@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use tonic::{Code, Status};
-use tripod::etcd::proto::{
+use tripod_proto::{
     authpb::{Permission, UserAddOptions, permission::Type},
     etcdserverpb as pb,
 };

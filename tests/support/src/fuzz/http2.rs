@@ -2,5 +2,5 @@
 
 /// Runs the harness on one input.
 pub fn run(bytes: &[u8]) {
-    let _ = tripod::net::transport::h2::fuzz_connection(bytes);
+    let _ = tripod_net::transport::h2::fuzz_connection(bytes);
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tripod::etcd::proto::etcdserverpb::ResponseHeader;
+use tripod_proto::etcdserverpb::ResponseHeader;
 
 use super::{Attack, Port};
 

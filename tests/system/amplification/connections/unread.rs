@@ -9,7 +9,7 @@ use tokio::{
     net::TcpStream,
     time::timeout,
 };
-use tripod::etcd::proto::etcdserverpb as pb;
+use tripod_proto::etcdserverpb as pb;
 use tripod_test_support::{
     cluster::START_TIMEOUT,
     frames::{DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, WATCH, frame, header, on_streams},

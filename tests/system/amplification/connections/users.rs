@@ -4,7 +4,7 @@ use std::{io::Read as _, process::Command};
 
 use anyhow::{Result, ensure};
 use prost::Message as _;
-use tripod::etcd::proto::etcdserverpb as pb;
+use tripod_proto::etcdserverpb as pb;
 use tripod_test_support::{
     auth::{self, ROOT_PASSWORD, USER_PASSWORD},
     cluster::START_TIMEOUT,
@@ -20,9 +20,9 @@ use tripod_test_support::{
 use super::{Attack, OK, Port, SWITCHING, Search, http_attacks, http2, run_all, sample, start};
 
 const PROTOCOLS: [&str; 3] = [
-    include_str!("../../../../src/etcd/proto/rpc.proto"),
-    include_str!("../../../../src/etcd/proto/lock.proto"),
-    include_str!("../../../../src/etcd/proto/election.proto"),
+    include_str!("../../../../src/proto/protos/rpc.proto"),
+    include_str!("../../../../src/proto/protos/lock.proto"),
+    include_str!("../../../../src/proto/protos/election.proto"),
 ];
 const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 const LEASE_GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";

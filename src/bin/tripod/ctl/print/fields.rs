@@ -2,10 +2,8 @@
 
 use std::fmt::{Display, Write as _};
 
-use tripod::{
-    config::duration,
-    etcd::proto::{etcdserverpb as pb, mvccpb},
-};
+use tripod::config::duration;
+use tripod_proto::{etcdserverpb as pb, mvccpb};
 
 use super::{Output, alarm_name, has_locations, permission_name, unsupported};
 use crate::ctl::{args::Format, exit::Exit, go::quote};

@@ -5,10 +5,8 @@
 use std::fmt::Display;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use tripod::{
-    config::duration,
-    etcd::proto::{authpb, etcdserverpb as pb, mvccpb},
-};
+use tripod::config::duration;
+use tripod_proto::{authpb, etcdserverpb as pb, mvccpb};
 
 use super::{EndpointHash, EndpointHealth, EndpointStatus, Output};
 use crate::ctl::go::json_string;

@@ -1,9 +1,7 @@
 //! The default `simple` format, for humans and shell scripts.
 
-use tripod::{
-    etcd::proto::{authpb, etcdserverpb as pb, mvccpb},
-    service::prefix_end,
-};
+use tripod::service::prefix_end;
+use tripod_proto::{authpb, etcdserverpb as pb, mvccpb};
 
 use super::{Output, Style, alarm_name, table};
 

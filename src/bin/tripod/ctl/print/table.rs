@@ -1,6 +1,7 @@
 //! The `table` format, for members, endpoints, quotas and snapshot status.
 
-use tripod::{config::duration, etcd::proto::etcdserverpb as pb};
+use tripod::config::duration;
+use tripod_proto::etcdserverpb as pb;
 
 use super::{Output, has_locations, unsupported};
 use crate::ctl::{args::Format, exit::Exit, go::byte_size};

@@ -1,6 +1,6 @@
 //! Golden outputs, recorded from etcdctl 3.5.1 on etcd 3.5.1.
 
-use tripod::etcd::proto::mvccpb;
+use tripod_proto::mvccpb;
 
 use super::*;
 use crate::ctl::args::Format::*;
