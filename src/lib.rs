@@ -74,13 +74,13 @@ pub mod encryption;
 pub mod etcd;
 #[doc(hidden)]
 pub mod metrics;
+#[cfg(feature = "cli")]
+#[doc(hidden)]
+pub mod operations;
 #[doc(hidden)]
 pub mod server;
 #[doc(hidden)]
 pub mod service;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod undo;
 #[doc(hidden)]
 pub mod version;
 

@@ -1,12 +1,15 @@
-//! `tripod backup restore`: restores every member of a rendered deployment from one backup.
+//! Restores every member of a rendered deployment from one backup.
 //!
 //! Invariants:
 //! - no member's directory changes until the data of all members has been built;
 //! - data that a member may have used is moved aside, never deleted;
 //! - [`INCOMPLETE_FILE`] exists while only some members have the new data.
 
+mod error;
+
 use std::{
     collections::BTreeSet,
+    fmt,
     fs::{self, File},
     io::{self, Write as _},
     os::unix::fs::DirBuilderExt as _,
@@ -14,28 +17,27 @@ use std::{
     time::UNIX_EPOCH,
 };
 
-use anyhow::{Context as _, ensure};
-use tripod::{
+use tripod_common::fs::replace_file;
+use tripod_storage::{
+    Revision,
+    bbolt::Reader,
+    command::AlarmKind,
+    disk::sync_ancestors,
+    etcd::{ImportSummary, RevisionBump, read_compact_revision, read_origin, read_pairs},
+};
+
+pub use self::error::Error;
+use self::error::Result;
+use super::backup::LocalBackup;
+use crate::{
     backup::Name,
     centers::deploy::{manifest::Manifest, rendered},
     encryption::{KeyFile, key_id},
     server::restore::{ClusterRestore, default_bump},
 };
-use tripod_common::fs::replace_file;
-use tripod_storage::{
-    Revision,
-    bbolt::Reader,
-    disk::sync_ancestors,
-    etcd::{ImportSummary, RevisionBump, read_compact_revision, read_origin, read_pairs},
-};
 
-use super::{LocalBackup, SourceArgs};
-use crate::{
-    DEFAULT_DIR,
-    center::{INCOMPLETE_FILE, read_deployment},
-    output::print_line,
-};
-
+/// Exists while a restore has replaced the data of only some members.
+pub const INCOMPLETE_FILE: &str = "restore.incomplete";
 /// A member's data directory, as in its rendered configuration.
 const DATA_DIR: &str = "data";
 /// Where the data of all members is built.
@@ -45,140 +47,158 @@ const ID_FILE: &str = "restore-id";
 /// The highest revision that a restore in this directory started at.
 const REVISION_FILE: &str = "restored-revision";
 /// Replaces the data on a real machine.
-const SCRIPT_FILE: &str = "restore.sh";
-const SCRIPT: &str = include_str!("restore.sh");
+pub const SCRIPT_FILE: &str = "restore.sh";
+const SCRIPT: &str = include_str!("restore/restore.sh");
 
-/// Arguments of `backup restore`.
-#[derive(Debug, clap::Args)]
-pub(crate) struct RestoreArgs {
-    /// Directory created by 'center render' or 'center up'
-    #[arg(long, default_value = DEFAULT_DIR)]
-    dir: PathBuf,
-    #[command(flatten)]
-    source: SourceArgs,
-    /// Move existing data aside, instead of refusing to replace it
-    #[arg(long)]
-    move_aside: bool,
-    /// Keep the cluster ID. A member with old data can then join and corrupt the cluster
-    #[arg(long)]
-    keep_cluster_id: bool,
-    /// Add this to the revision and mark all earlier ones as compacted, so that watchers relist; 0
-    /// keeps the revision and the history [default: past the time in microseconds and earlier
-    /// restores]
-    #[arg(long, value_name = "AMOUNT")]
-    bump_revision: Option<u64>,
+/// What to restore, and how.
+#[derive(Clone, Copy)]
+pub struct Plan<'a> {
+    /// The rendered directory.
+    pub dir: &'a Path,
+    pub manifest: &'a Manifest,
+    /// Whether existing data is moved aside. Otherwise the restore is refused.
+    pub move_aside: bool,
+    pub keep_cluster_id: bool,
+    /// How far the revision jumps, or `None` for as far as [`default_bump`] says.
+    pub bump_revision: Option<u64>,
 }
 
-pub(super) async fn run(args: RestoreArgs) -> anyhow::Result<()> {
-    let dir = &args.dir;
-    let (manifest, _) = read_deployment(dir)?;
-    let _lock = lock(dir)?.context("another restore is running in this directory")?;
-    check_rendered(&manifest, dir)?;
-    let backup = Box::pin(args.source.fetch(Some(dir))).await?;
-    print_line(&format!("verified {} at revision {}", backup.name, backup.revision));
-    warn_if_foreign(&backup, &manifest);
-    check_encryption_keys(&backup, &manifest, dir)?;
-    let names: Vec<&str> = manifest.members().map(|(_, member)| member.name.as_str()).collect();
-    let _stopped = check_members(&args, &names)?;
-    let restore = describe(&args, &manifest, &backup)?;
-    let staging = dir.join(STAGING_DIR);
-    remove_staging(&staging)?;
-    let summary = build(&restore, &names, &staging)
-        .and_then(|summary| record_revision(dir, summary.revision).map(|()| summary))
-        .inspect_err(|_| drop(remove_staging(&staging)))
-        .context("the restore failed, and no member was changed")?;
-    let aside = dir.join(format!("before-restore.{}", restore.time_us));
-    replace(dir, &names, &aside, restore.time_us)
-        .context("cannot replace the members' data; start no member, and restore again")?;
-    print_line(&format!(
-        "restored cluster {:x} at revision {}: {} changes, {} leases, {} v2 keys, {} users",
-        restore.restored_cluster_id(),
-        summary.revision,
-        summary.changes,
-        summary.leases,
-        summary.v2_nodes,
-        summary.users,
-    ));
-    if aside.exists() {
-        print_line(&format!("the previous data is in {}", aside.display()));
+/// A step of a restore. It displays as one line for an operator.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Progress {
+    /// The backup has the name of the `other` cluster instead of its `own`.
+    Foreign { other: String, own: String },
+    /// The data of `member` is being built. `number` counts from 1.
+    Building { member: String, number: usize, count: usize },
+    /// The cluster had this alarm when the backup was taken.
+    Alarm(AlarmKind),
+}
+
+impl fmt::Display for Progress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Foreign { other, own } => write!(
+                f,
+                "warning: this is a backup of {other}, not of {own}; check --backup and --target \
+                 before you start the members"
+            ),
+            Self::Building { member, number, count } => {
+                write!(f, "[{number} of {count}] restoring {member}")
+            }
+            Self::Alarm(alarm) => {
+                write!(f, "warning: the backup was taken during a {} alarm", alarm.name())
+            }
+        }
     }
-    print_line(&instructions(&manifest, dir, args.move_aside));
-    Ok(())
+}
+
+/// The new cluster.
+#[derive(Debug)]
+pub struct Restored {
+    pub cluster_id: u64,
+    pub summary: ImportSummary,
+    /// The directory with the previous data, if there was any.
+    pub aside: Option<PathBuf>,
+}
+
+/// A plan whose directory is locked against other restores.
+pub struct Restore<'a> {
+    plan: Plan<'a>,
+    _lock: File,
+}
+
+impl<'a> Plan<'a> {
+    /// Makes the checks that need no backup, which may take long to fetch.
+    pub fn lock(self) -> Result<Restore<'a>> {
+        let lock = lock(self.dir)?.ok_or(Error::Locked)?;
+        check_rendered(self.manifest, self.dir)?;
+        Ok(Restore { plan: self, _lock: lock })
+    }
+}
+
+impl Restore<'_> {
+    /// Gives every member the data of `backup`. This blocks. It may be killed, and run again.
+    pub fn run(self, backup: &LocalBackup, on_progress: impl Fn(Progress)) -> Result<Restored> {
+        let Plan { dir, manifest, .. } = self.plan;
+        warn_if_foreign(backup, manifest, &on_progress);
+        check_encryption_keys(backup, manifest, dir)?;
+        let names: Vec<&str> = manifest.members().map(|(_, member)| member.name.as_str()).collect();
+        let _stopped = check_members(&self.plan, &names)?;
+        let restore = describe(&self.plan, backup)?;
+        let staging = dir.join(STAGING_DIR);
+        remove_staging(&staging)?;
+        let summary = build(&restore, &names, &staging, &on_progress)
+            .and_then(|summary| record_revision(dir, summary.revision).map(|()| summary))
+            .inspect_err(|_| drop(remove_staging(&staging)))
+            .map_err(|error| Error::Build(Box::new(error)))?;
+        let aside = dir.join(format!("before-restore.{}", restore.time_us));
+        replace(dir, &names, &aside, restore.time_us)
+            .map_err(|error| Error::Incomplete(Box::new(error)))?;
+        let cluster_id = restore.restored_cluster_id();
+        Ok(Restored { cluster_id, summary, aside: aside.exists().then_some(aside) })
+    }
 }
 
 /// An `apply` that has not finished leaves the members' files for other machines than the manifest has.
-fn check_rendered(manifest: &Manifest, dir: &Path) -> anyhow::Result<()> {
+fn check_rendered(manifest: &Manifest, dir: &Path) -> Result<()> {
     let members = rendered::center_members(manifest);
     let mut rendered = members.iter().map(|it| dir.join(&it.name).join(rendered::MANIFEST_FILE));
-    ensure!(
-        rendered.all(|path| Manifest::read(path)
-            .ok()
-            .is_none_or(|it| rendered::center_members(&it) == members)),
-        "a change of the members in {} has not finished; run 'tripod center render' with the manifest to restore",
-        dir.display()
-    );
+    let differs = |manifest: Manifest| rendered::center_members(&manifest) != members;
+    if rendered.any(|path| Manifest::read(path).is_ok_and(differs)) {
+        return Err(Error::UnfinishedChange(dir.to_owned()));
+    }
     Ok(())
 }
 
 /// A wrong `--target` is as likely as a deliberate copy into another cluster.
-fn warn_if_foreign(backup: &LocalBackup, manifest: &Manifest) {
+fn warn_if_foreign(backup: &LocalBackup, manifest: &Manifest, on_progress: impl Fn(Progress)) {
     let cluster = &manifest.cluster.value;
     let own = manifest.backup.as_ref().map_or(cluster.clone(), |it| it.value.name_or(cluster));
     let name = backup.name.rsplit('/').next().and_then(Name::parse);
     if let Some(other) = name.map(|name| name.series.name).filter(|name| *name != own) {
-        print_line(&format!(
-            "warning: this is a backup of {other}, not of {own}; check --backup and --target before \
-             you start the members"
-        ));
+        on_progress(Progress::Foreign { other, own });
     }
 }
 
 /// Locks a file or directory. Returns `None` if another process holds the lock.
-fn lock(path: &Path) -> anyhow::Result<Option<File>> {
-    let file = File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
+fn lock(path: &Path) -> Result<Option<File>> {
+    let file = File::open(path).map_err(|error| Error::Open(path.to_owned(), error))?;
     Ok(file.try_lock().is_ok().then_some(file))
 }
 
 /// Fails if a member runs here or has data that must stay. Returns the locks of their directories.
-fn check_members(args: &RestoreArgs, names: &[&str]) -> anyhow::Result<Vec<File>> {
-    let interrupted = fs::read_to_string(args.dir.join(INCOMPLETE_FILE)).unwrap_or_default();
+fn check_members(plan: &Plan<'_>, names: &[&str]) -> Result<Vec<File>> {
+    let interrupted = fs::read_to_string(plan.dir.join(INCOMPLETE_FILE)).unwrap_or_default();
     let mut locks = Vec::new();
     for name in names {
-        let data = args.dir.join(name).join(DATA_DIR);
+        let data = plan.dir.join(name).join(DATA_DIR);
         let lock_file = data.join("member/lock");
         if lock_file.exists() {
-            let running = || format!("member {name} is running; stop all members first");
-            locks.push(lock(&lock_file)?.with_context(running)?);
+            locks.push(lock(&lock_file)?.ok_or_else(|| Error::Running((*name).to_owned()))?);
         }
         let is_leftover = fs::read_to_string(data.join(ID_FILE))
             .is_ok_and(|id| interrupted.lines().any(|line| line == id.trim()));
-        ensure!(
-            args.move_aside || is_leftover || !data.exists(),
-            "{} exists; add --move-aside to keep it under another name and restore",
-            data.display()
-        );
+        if data.exists() && !plan.move_aside && !is_leftover {
+            return Err(Error::DataExists(data));
+        }
     }
     Ok(locks)
 }
 
-fn open(backup: &LocalBackup) -> anyhow::Result<Reader<File>> {
+fn open(backup: &LocalBackup) -> Result<Reader<File>> {
     Ok(Reader::open(File::open(&backup.path)?)?)
 }
 
-fn describe(
-    args: &RestoreArgs,
-    manifest: &Manifest,
-    backup: &LocalBackup,
-) -> anyhow::Result<ClusterRestore> {
-    let time_us = u64::try_from(UNIX_EPOCH.elapsed()?.as_micros())?;
+fn describe(plan: &Plan<'_>, backup: &LocalBackup) -> Result<ClusterRestore> {
+    let manifest = plan.manifest;
+    let time_us = u64::try_from(UNIX_EPOCH.elapsed()?.as_micros()).unwrap_or(u64::MAX);
     let reader = open(backup)?;
     // After a jump, the revision is ahead of the last change.
     let revision = backup.revision.max(read_compact_revision(&reader)?);
     let recorded = read_origin(&reader)?.map(|origin| origin.cluster_id);
-    ensure!(
-        recorded.is_some() || !args.keep_cluster_id,
-        "cannot keep the cluster ID: etcd or an earlier release wrote the backup without it"
-    );
+    if plan.keep_cluster_id && recorded.is_none() {
+        return Err(Error::NoClusterId);
+    }
     let learners = rendered::peers(manifest, true);
     Ok(ClusterRestore {
         file: backup.path.clone(),
@@ -186,9 +206,9 @@ fn describe(
         voters: rendered::peers(manifest, false).parse()?,
         learners: if learners.is_empty() { Default::default() } else { learners.parse()? },
         time_us,
-        cluster_id: recorded.filter(|_| args.keep_cluster_id),
-        bump: match args.bump_revision {
-            None => Some(default_bump(revision, restored_revision(&args.dir)?, time_us)),
+        cluster_id: recorded.filter(|_| plan.keep_cluster_id),
+        bump: match plan.bump_revision {
+            None => Some(default_bump(revision, restored_revision(plan.dir)?, time_us)),
             Some(0) => None,
             Some(amount) => Some(RevisionBump { amount }),
         },
@@ -196,26 +216,24 @@ fn describe(
 }
 
 /// Returns the highest revision that a restore in `dir` started at, or 0.
-fn restored_revision(dir: &Path) -> anyhow::Result<Revision> {
+fn restored_revision(dir: &Path) -> Result<Revision> {
     let path = dir.join(REVISION_FILE);
     let text = match fs::read_to_string(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
-        text => text.with_context(|| format!("failed to read {}", path.display()))?,
+        text => text.map_err(|error| Error::Read(path.clone(), error))?,
     };
-    text.trim().parse().with_context(|| {
-        format!("{} does not hold a revision; write the last one in use to it", path.display())
-    })
+    text.trim().parse().map_err(|error| Error::InvalidRevision(path, error))
 }
 
-fn record_revision(dir: &Path, revision: Revision) -> anyhow::Result<()> {
+fn record_revision(dir: &Path, revision: Revision) -> Result<()> {
     let revision = revision.max(restored_revision(dir)?);
     Ok(replace_file(&dir.join(REVISION_FILE), format!("{revision}\n").as_bytes(), 0o644)?)
 }
 
-fn remove_staging(staging: &Path) -> anyhow::Result<()> {
+fn remove_staging(staging: &Path) -> Result<()> {
     match fs::remove_dir_all(staging) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result.with_context(|| format!("cannot remove {}", staging.display())),
+        result => result.map_err(|error| Error::Remove(staging.to_owned(), error)),
     }
 }
 
@@ -224,15 +242,20 @@ fn build(
     restore: &ClusterRestore,
     names: &[&str],
     staging: &Path,
-) -> anyhow::Result<ImportSummary> {
+    on_progress: impl Fn(Progress),
+) -> Result<ImportSummary> {
     let mut summary = ImportSummary::default();
     for (index, name) in names.iter().enumerate() {
-        print_line(&format!("[{} of {}] restoring {name}", index + 1, names.len()));
+        on_progress(Progress::Building {
+            member: (*name).to_owned(),
+            number: index + 1,
+            count: names.len(),
+        });
         let alarms;
         (summary, alarms) = restore.create_member(name, &staging.join(name))?;
         append(&staging.join(name).join(ID_FILE), restore.time_us)?;
         for alarm in alarms.iter().filter(|_| index == 0) {
-            print_line(&format!("warning: the backup was taken during a {} alarm", alarm.name()));
+            on_progress(Progress::Alarm(*alarm));
         }
     }
     Ok(summary)
@@ -247,12 +270,12 @@ fn append(path: &Path, id: u64) -> io::Result<()> {
 }
 
 /// Moves each member's data to `aside`, and the staged data into its place.
-fn replace(dir: &Path, names: &[&str], aside: &Path, id: u64) -> anyhow::Result<()> {
+fn replace(dir: &Path, names: &[&str], aside: &Path, id: u64) -> Result<()> {
     let rename = |from: &Path, to: &Path| {
         fs::rename(from, to)
             .and_then(|()| sync_ancestors(to))
             .and_then(|()| File::open(from.parent().unwrap_or(dir))?.sync_all())
-            .with_context(|| format!("cannot move {} to {}", from.display(), to.display()))
+            .map_err(|source| Error::Move { from: from.to_owned(), to: to.to_owned(), source })
     };
     let (marker, staging) = (dir.join(INCOMPLETE_FILE), dir.join(STAGING_DIR));
     append(&marker, id)?;
@@ -271,62 +294,24 @@ fn replace(dir: &Path, names: &[&str], aside: &Path, id: u64) -> anyhow::Result<
 }
 
 /// Fails unless every member can decrypt the cluster's private keys, which the Kubernetes API needs.
-fn check_encryption_keys(
-    backup: &LocalBackup,
-    manifest: &Manifest,
-    dir: &Path,
-) -> anyhow::Result<()> {
+fn check_encryption_keys(backup: &LocalBackup, manifest: &Manifest, dir: &Path) -> Result<()> {
     if !manifest.kubernetes {
         return Ok(());
     }
     let (pairs, _) =
         read_pairs(&open(backup)?, b"/registry/tripod.io/", b"/registry/tripod.io0", 1 << 20)?;
     let ids: BTreeSet<_> = pairs.iter().filter_map(|pair| key_id(&pair.value)).collect();
-    let source = dir.join(rendered::ENCRYPTION_KEY_FILE);
+    let keys = dir.join(rendered::ENCRYPTION_KEY_FILE);
     for id in ids {
-        ensure!(
-            manifest.is_encrypted(),
-            "the backup is encrypted with key {id}, but the manifest turns 'encryption' off; turn \
-             it on, put that key in {}, and run 'tripod center render' again",
-            source.display()
-        );
+        if !manifest.is_encrypted() {
+            return Err(Error::EncryptionOff { id, keys });
+        }
         for (_, member) in manifest.members() {
-            let path = dir.join(member.name.as_str()).join(rendered::ENCRYPTION_KEY_FILE);
-            ensure!(
-                KeyFile::read(&path)?.keys().iter().any(|key| key.id() == id),
-                "the backup is encrypted with key {id}, which {} lacks, so the Kubernetes API \
-                 would not start; nothing was changed. Copy the key's line from {source}.retired \
-                 or from your copy of the key file to the top of {source}, run 'tripod center \
-                 render' again, and restore again",
-                path.display(),
-                source = source.display()
-            );
+            let copy = dir.join(member.name.as_str()).join(rendered::ENCRYPTION_KEY_FILE);
+            if !KeyFile::read(&copy)?.keys().iter().any(|key| key.id() == id) {
+                return Err(Error::MissingKey { id, copy, keys });
+            }
         }
     }
     Ok(())
-}
-
-fn instructions(manifest: &Manifest, dir: &Path, move_aside: bool) -> String {
-    let (dir, flag) =
-        (crate::output::shell_quote(dir), if move_aside { " --move-aside" } else { "" });
-    let (mut stop, mut start) = (Vec::new(), Vec::new());
-    for (_, member) in manifest.members() {
-        let (name, address) = (&member.name, member.address);
-        let host = if address.is_ipv6() { format!("[{address}]") } else { address.to_string() };
-        stop.push(format!(
-            "  ssh {address} rm -rf tripod-{name} && scp -r {dir}/{name} {host}:tripod-{name} && \
-             scp \"$(command -v tripod)\" {host}:tripod-{name}/ && \
-             ssh {address} sh tripod-{name}/{SCRIPT_FILE}{flag}"
-        ));
-        start.push(format!(
-            "  ssh {address} sh tripod-{name}/{} --no-wait && ssh {address} rm -rf tripod-{name}",
-            rendered::INSTALL_FILE
-        ));
-    }
-    format!(
-        "\nFor a local cluster, run 'tripod center up' again. For real machines, run this as root. \
-         It stops all members and replaces their data, then starts them:\n\n{}\n\n\
-         Then check 'tripod center status --dir {dir}'.",
-        [stop, start].concat().join(" && \\\n")
-    )
 }

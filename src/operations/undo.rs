@@ -1,4 +1,4 @@
-//! Decides how to return keys to an earlier state in a live cluster.
+//! Returns keys to an earlier state in a live cluster.
 //!
 //! A plan is a function of two states: the earlier one, and the one that the operator previewed.
 //! Applying computes it again, so nothing is stored in between and an interrupted run can resume.
@@ -7,12 +7,26 @@
 //! - every write requires the `mod_revision` that its key had in the preview;
 //! - the writes of one [`Step`] share a transaction.
 //!
-//! Pure: the caller reads the keys and sends the transactions.
+//! This file and [`kubernetes`] decide, and are pure. A [`Comparison`] reads the keys, and [`Apply`]
+//! sends the transactions.
 
+mod apply;
+mod comparison;
+mod cursor;
+mod error;
 pub mod kubernetes;
+mod token;
 
 use bytes::Bytes;
 use tripod_storage::{KeyValue, LeaseId, Revision};
+
+pub use self::{
+    apply::{Apply, Outcome, Progress},
+    comparison::{Comparison, Decisions, Earlier, Selection},
+    cursor::Merge,
+    error::Error,
+    token::Token,
+};
 
 /// One key, then and now. `None` means that it is absent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

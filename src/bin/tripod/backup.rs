@@ -8,10 +8,14 @@ use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::ensure;
 use tokio::task::spawn_blocking;
-use tripod::{backup::Entry, config::duration};
+use tripod::{
+    backup::Entry,
+    config::duration,
+    operations::backup::{Catalog, LocalBackup},
+};
 
-use self::source::{Catalog, TargetArgs};
-pub(crate) use self::source::{LocalBackup, SourceArgs};
+pub(crate) use self::source::SourceArgs;
+use self::source::{TargetArgs, report};
 use super::{EXIT_FAILURE, output, runtime};
 use crate::output::note;
 
@@ -58,7 +62,8 @@ async fn execute(command: BackupCommand) -> anyhow::Result<()> {
     match command {
         BackupCommand::List { dir, target } => {
             let settings = target.settings(dir.as_deref())?;
-            spawn_blocking(move || Catalog::read(&settings).map(|catalog| list(&catalog))).await?
+            list(&spawn_blocking(move || Catalog::read(&settings)).await??);
+            Ok(())
         }
         BackupCommand::Create(args) => Box::pin(create::run(args)).await,
         BackupCommand::Restore(args) => Box::pin(restore::run(args)).await,
@@ -86,10 +91,10 @@ fn list(catalog: &Catalog) {
 fn verify_all(catalog: &Catalog) -> anyhow::Result<()> {
     let mut failed = 0;
     for entry in &catalog.entries {
-        match catalog.fetch(entry) {
+        match catalog.fetch(entry, report) {
             Ok(backup) => print_intact(&backup),
             Err(error) => {
-                note!("{error:#}");
+                note!("{:#}", anyhow::Error::from(error));
                 failed += 1;
             }
         }

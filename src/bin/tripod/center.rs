@@ -31,8 +31,8 @@ use std::{
 use anyhow::Context as _;
 use tripod::centers::deploy::{lifetime::Lifetime, manifest::Manifest, plan::Plan, rendered};
 
+pub(crate) use self::health::StatusArgs;
 use self::lab::{control, drill, local_cluster};
-pub(crate) use self::{health::StatusArgs, render::INCOMPLETE_FILE};
 use super::{DEFAULT_DIR, EXIT_FAILURE, output, runtime};
 #[cfg(not(feature = "agent"))]
 use crate::kubernetes::fence;

@@ -137,7 +137,7 @@ async fn dispatch(ctl: Ctl, trailing_separator: bool) -> Result<(), Exit> {
     global.normalize_endpoints();
     global.prompt_for_password()?;
     Box::pin(discover::endpoints(&mut global)).await?;
-    let session = Session { client: Client::new(&global)?, style };
+    let session = Session { client: global.client()?, style };
     match command {
         Command::Put(args) => kv::put(&session, args).await,
         Command::Get(args) => kv::get(&session, args).await,
@@ -145,7 +145,7 @@ async fn dispatch(ctl: Ctl, trailing_separator: bool) -> Result<(), Exit> {
         Command::Txn(args) => txn::run(&session, args).await,
         Command::Watch(args) => watch::run(&session, args, trailing_separator).await,
         Command::Lease(command) => lease::run(&session, command).await,
-        Command::Member(command) => member::run(&session, &global, command).await,
+        Command::Member(command) => member::run(&session, command).await,
         Command::Auth(command) => auth::run(&session, command).await,
         Command::User(command) => auth::user(&session, command).await,
         Command::Role(command) => auth::role(&session, command).await,

@@ -13,8 +13,8 @@ use std::{
 };
 
 use tripod::{
+    operations::undo::kubernetes::AllocationKeys,
     server::{Member, kubeconfig_path},
-    undo::kubernetes::AllocationKeys,
 };
 use tripod_agent::ClientConfig;
 pub(crate) use tripod_agent::{ApiError, Client};

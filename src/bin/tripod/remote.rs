@@ -1,24 +1,20 @@
-//! The gRPC client of all commands, configured by etcdctl's global flags or their variables.
+//! Configures the gRPC client of all commands from etcdctl's global flags or their variables.
 
-pub(crate) mod client;
-pub(crate) mod dial;
 pub(crate) mod discover;
-pub(crate) mod error;
 pub(crate) mod flags;
 pub(crate) mod password;
 
 use std::{collections::BTreeMap, ffi::OsString, process::ExitCode};
 
 use clap::Parser;
+pub(crate) use tripod::operations::remote::{client, error};
 use tripod_proto::etcdserverpb::{
     Member, MemberListRequest, MoveLeaderRequest, OverviewRequest, OverviewResponse, PutRequest,
-    RangeRequest, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
-    maintenance_client::MaintenanceClient,
+    RangeRequest, StatusRequest, StatusResponse,
 };
 
 use self::{
     client::{Client, Retry},
-    error::Error,
     flags::{GlobalFlags, parse_with_globals},
 };
 use crate::{EXIT_FAILURE, EXIT_USAGE, output::note, runtime};
@@ -54,8 +50,7 @@ pub(crate) fn run<T: Parser>(
 
 /// A client configured by `ETCDCTL_*` variables.
 pub(crate) struct RemoteClient {
-    client: Client,
-    global: GlobalFlags,
+    pub(crate) client: Client,
 }
 
 impl RemoteClient {
@@ -67,7 +62,7 @@ impl RemoteClient {
         let env = env.iter().map(|(name, value)| (OsString::from(name), value.into()));
         let mut global = GlobalFlags::parse(&[], env)?;
         global.prompt_for_password()?;
-        Ok(Self { client: Client::new(&global)?, global })
+        Ok(Self { client: global.client()? })
     }
 
     /// Returns a client with the same settings for a single endpoint.
@@ -75,21 +70,13 @@ impl RemoteClient {
     /// # Errors
     /// Same as [`RemoteClient::new`].
     pub(crate) fn for_endpoint(&self, endpoint: &str) -> anyhow::Result<Self> {
-        let client = self.client.for_endpoint(&self.global, endpoint)?;
-        Ok(Self { client, global: self.global.clone() })
+        Ok(Self { client: self.client.for_endpoint(endpoint)? })
     }
 
     /// Returns the member's status.
     pub(crate) async fn status(&self) -> anyhow::Result<StatusResponse> {
         let call = self.client.call(Retry::Allowed, &StatusRequest {});
         Ok(call.await?)
-    }
-
-    /// Starts a snapshot of the member. The last 32 bytes of the stream are its SHA-256.
-    pub(crate) async fn snapshot(&self) -> anyhow::Result<tonic::Streaming<SnapshotResponse>> {
-        let mut client = MaintenanceClient::new(self.client.dial().await?);
-        let response = client.snapshot(SnapshotRequest {}).await;
-        Ok(response.map_err(Error::from)?.into_inner())
     }
 
     /// Returns the leader's view of the cluster, and the versions that the member knows.

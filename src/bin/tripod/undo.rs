@@ -1,42 +1,28 @@
 //! `tripod diff` and `tripod undo`: compare keys with an earlier state, and return to it.
-//!
-//! The decisions are in [`tripod::undo`]. This module reads the keys and prints the results.
 
-mod apply;
-mod cursor;
 mod report;
-mod token;
 
-use std::{collections::BTreeMap, ffi::OsString, os::unix::ffi::OsStrExt as _, process::ExitCode};
+use std::{ffi::OsString, os::unix::ffi::OsStringExt as _, process::ExitCode};
 
-use anyhow::{Context as _, anyhow, ensure};
-use bytes::Bytes;
+use anyhow::{bail, ensure};
 use clap::{Args, CommandFactory as _, Parser};
-use tripod::undo::{
-    Decision, Options, Versions, decide,
-    kubernetes::{self, Planner},
+use tripod::operations::undo::{
+    self, Apply, Comparison, Decision, Earlier, Options, Outcome, Progress, Token,
 };
-use tripod_proto::etcdserverpb::{LeaseTimeToLiveRequest, RangeRequest};
-use tripod_storage::{LeaseId, Revision};
+use tripod_storage::Revision;
 
-use self::{
-    cursor::{Cursor, Merge},
-    report::Report,
-    token::Token,
-};
+use self::report::Report;
 use crate::{
-    backup::{LocalBackup, SourceArgs},
+    backup::SourceArgs,
     ctl::go,
-    remote::{
-        client::{Client, Retry},
-        discover,
-        flags::GlobalFlags,
-        run,
-    },
+    output::note,
+    remote::{discover, flags::GlobalFlags, run},
 };
 
-/// Maximum number of leases whose state is remembered.
-const LEASES_CACHED_MAX: usize = 100_000;
+/// Keys changed since the preview, and nothing was written.
+const EXIT_CONFLICT: u8 = 3;
+/// Some keys may have been written.
+const EXIT_INCOMPLETE: u8 = 4;
 
 /// The keys and the earlier state.
 #[derive(Debug, Args)]
@@ -121,194 +107,140 @@ pub(crate) fn run_undo(args: &[OsString]) -> ExitCode {
     run("tripod undo", args, async |parsed: UndoArgs| undo(parsed, args).await)
 }
 
-/// The cluster, and the earlier state of the selected keys.
-struct Context {
-    client: Client,
-    prefix: Bytes,
-    namespace: Option<String>,
-    backup: Option<LocalBackup>,
-    /// The earlier revision, or that of the backup.
-    then: Revision,
-    /// The revision when the command started.
-    now: Revision,
-    cluster_id: String,
+async fn open(selection: Selection) -> anyhow::Result<(Comparison, Report)> {
+    let Selection { prefix, namespace, revision, source, mut global, .. } = selection;
+    let format = global.write_out.as_str();
+    ensure!(matches!(format, "simple" | "json"), "--write-out must be simple or json");
+    ensure!(selection.values || !selection.show_secrets, "--show-secrets needs --values");
+    ensure!(
+        !(source.is_set() && source.needs_deployment()),
+        "--backup does not name a file; add --target with the location of the backups"
+    );
+    let is_json = selection.json || format == "json";
+    let report = Report::new(is_json, selection.values, selection.show_secrets);
+    global.normalize_endpoints();
+    global.prompt_for_password()?;
+    Box::pin(discover::endpoints(&mut global)).await?;
+    let client = global.client()?;
+    let keys = match namespace {
+        Some(name) => undo::Selection::Namespace(name),
+        None => undo::Selection::Prefix(prefix.unwrap_or_default().into_vec().into()),
+    };
+    let earlier = if source.is_set() {
+        Earlier::Backup(Box::pin(source.fetch(None)).await?)
+    } else {
+        Earlier::Revision(revision.unwrap_or_default())
+    };
+    let allocation_keys = crate::kubernetes::allocation_keys().map_err(|it| format!("{it:#}"));
+    Ok((Comparison::open(client, keys, earlier, allocation_keys).await?, report))
 }
 
-impl Context {
-    async fn open(selection: Selection) -> anyhow::Result<(Self, Report)> {
-        let Selection { prefix, namespace, revision, source, mut global, .. } = selection;
-        let format = global.write_out.as_str();
-        ensure!(matches!(format, "simple" | "json"), "--write-out must be simple or json");
-        ensure!(selection.values || !selection.show_secrets, "--show-secrets needs --values");
-        ensure!(
-            !(source.is_set() && source.needs_deployment()),
-            "--backup does not name a file; add --target with the location of the backups"
-        );
-        let is_json = selection.json || format == "json";
-        let report = Report::new(is_json, selection.values, selection.show_secrets);
-        global.normalize_endpoints();
-        global.prompt_for_password()?;
-        Box::pin(discover::endpoints(&mut global)).await?;
-        let client = Client::new(&global)?;
-        let prefix = prefix.map_or(kubernetes::ROOT.into(), |text| text.as_bytes().to_vec().into());
-        let backup = if source.is_set() { Some(Box::pin(source.fetch(None)).await?) } else { None };
-        let request = RangeRequest { key: cursor::first_key(&prefix), ..RangeRequest::default() };
-        let response = client.call(Retry::Allowed, &request).await;
-        let header = response.context("cannot read from the cluster")?.header.unwrap_or_default();
-        let then = backup.as_ref().map(|backup| backup.revision).or(revision).unwrap_or_default();
-        let (now, cluster_id) = (header.revision, format!("{:x}", header.cluster_id));
-        Ok((Self { client, prefix, namespace, backup, then, now, cluster_id }, report))
+/// Fails if no key is selected in either state, which usually means a typo.
+async fn check_selection(comparison: &Comparison) -> anyhow::Result<()> {
+    if comparison.has_keys().await? {
+        return Ok(());
     }
-
-    /// Pairs the earlier state of the keys under `prefix` with that at `revision`.
-    fn merge(&self, prefix: &Bytes, revision: Revision) -> anyhow::Result<Merge<'_>> {
-        let then = match &self.backup {
-            Some(backup) => Cursor::file(&backup.path, prefix)?,
-            None => {
-                let advice = "use --backup with a backup from before the mistake (see 'tripod \
-                              backup list')";
-                Cursor::cluster(&self.client, prefix, self.then, advice)
-            }
-        };
-        Ok(Merge::new(then, Cursor::cluster(&self.client, prefix, revision, "preview again")))
-    }
-
-    fn is_selected(&self, key: &[u8]) -> bool {
-        let is_in = |namespace: &String| kubernetes::is_in_namespace(key, namespace);
-        key.starts_with(&self.prefix) && self.namespace.as_ref().is_none_or(is_in)
-    }
-
-    /// Fails if no key is selected in either state, which usually means a typo.
-    async fn check_selection(&self) -> anyhow::Result<()> {
-        let mut merge = self.merge(&self.prefix, self.now)?;
-        while let Some(versions) = merge.next().await? {
-            if self.is_selected(&versions.key) {
-                return Ok(());
-            }
-        }
-        let subject = match &self.namespace {
-            Some(namespace) => format!("namespace {namespace}"),
-            None => format!("prefix {}", go::quote(&self.prefix)),
-        };
-        Err(anyhow!(
-            "no key matches {subject}, at revision {} or now; check the spelling",
-            self.then
-        ))
-    }
-
-    fn is_kubernetes(&self) -> bool {
-        self.prefix.starts_with(kubernetes::ROOT.as_bytes())
-    }
-
-    /// Returns the plan for the preview at `revision`.
-    async fn plan(&self, revision: Revision, options: Options) -> anyhow::Result<Plan<'_>> {
-        if !self.is_kubernetes() {
-            let merge = Box::new(self.merge(&self.prefix, revision)?);
-            return Ok(Plan::Keys {
-                merge,
-                client: &self.client,
-                options,
-                leases: BTreeMap::new(),
-            });
-        }
-        let (mut merge, mut planner) =
-            (self.merge(&kubernetes::ROOT.into(), revision)?, Planner::default());
-        while let Some(versions) = merge.next().await? {
-            let is_selected = self.is_selected(&versions.key);
-            planner.observe(versions, is_selected)?;
-        }
-        Ok(Plan::Objects(planner.plan(options, crate::kubernetes::allocation_keys()?)?.into_iter()))
-    }
-}
-
-/// The decisions about the changed keys, in the order in which they are applied.
-enum Plan<'a> {
-    /// Computed page by page.
-    Keys {
-        merge: Box<Merge<'a>>,
-        client: &'a Client,
-        options: Options,
-        leases: BTreeMap<LeaseId, bool>,
-    },
-    Objects(std::vec::IntoIter<(Versions, Decision)>),
-}
-
-impl Plan<'_> {
-    async fn next(&mut self) -> anyhow::Result<Option<(Versions, Decision)>> {
-        let (merge, client, options, leases) = match self {
-            Self::Objects(decisions) => return Ok(decisions.next()),
-            Self::Keys { merge, client, options, leases } => (merge, client, *options, leases),
-        };
-        while let Some(versions) = merge.next().await? {
-            let then = versions.then.as_ref().filter(|_| versions.change().is_some());
-            let id = then.map_or(0, |then| then.lease);
-            if id != 0 && !leases.contains_key(&id) {
-                if leases.len() >= LEASES_CACHED_MAX {
-                    leases.clear();
-                }
-                let request = LeaseTimeToLiveRequest { id, keys: false };
-                let lease = client.call(Retry::Allowed, &request).await;
-                leases.insert(
-                    id,
-                    lease.with_context(|| format!("cannot read lease {id:x}"))?.ttl >= 0,
-                );
-            }
-            if let Some(decision) = decide(&versions, leases.get(&id) == Some(&true), options) {
-                return Ok(Some((versions, decision)));
-            }
-        }
-        Ok(None)
-    }
+    let subject = match &comparison.namespace {
+        Some(namespace) => format!("namespace {namespace}"),
+        None => format!("prefix {}", go::quote(&comparison.prefix)),
+    };
+    bail!("no key matches {subject}, at revision {} or now; check the spelling", comparison.then)
 }
 
 async fn diff(selection: Selection) -> anyhow::Result<()> {
-    let (context, mut report) = Context::open(selection).await?;
-    let mut merge = context.merge(&context.prefix, context.now)?;
+    let (comparison, mut report) = open(selection).await?;
+    let mut merge = comparison.keys()?;
     while let Some(versions) = merge.next().await? {
-        if context.is_selected(&versions.key) {
+        if comparison.is_selected(&versions.key) {
             report.change(&versions)?;
         }
     }
     if report.is_empty() {
-        Box::pin(context.check_selection()).await?;
+        Box::pin(check_selection(&comparison)).await?;
     }
-    report.summarize(&["added", "changed", "deleted"], (context.then, context.now), None)
+    Ok(report.summarize(
+        &["added", "changed", "deleted"],
+        (comparison.then, comparison.now),
+        None,
+    )?)
 }
 
 /// Returns the exit code. `words` are the arguments as given.
 async fn undo(args: UndoArgs, words: &[OsString]) -> anyhow::Result<u8> {
     let UndoArgs { keep_added, detach_leases, old_encryption_keys, .. } = args;
     let options = Options { keep_added, detach_leases, old_encryption_keys };
-    let (context, mut report) = Context::open(args.selection).await?;
+    let (comparison, mut report) = open(args.selection).await?;
     ensure!(
-        !(args.skip_conflicts && context.is_kubernetes()),
+        !(args.skip_conflicts && comparison.is_kubernetes()),
         "--skip-conflicts cannot be used for Kubernetes objects, because others may depend on a \
          skipped one; preview again without it"
     );
-    let Context { then, now, .. } = &context;
+    let Comparison { then, now, .. } = &comparison;
     if let Some(token) = args.apply {
-        let preview = token.revision;
-        ensure!(
-            token == Token::new(&context, preview, options)?,
-            "--apply {token} is from a preview with another cluster, prefix, namespace, revision, \
-             backup or flags, so nothing was written; run the command that it printed, or preview \
-             again"
-        );
         let (skip_conflicts, ops_max) = (args.skip_conflicts, args.max_txn_ops);
-        let run = apply::Run { context: &context, preview, options, skip_conflicts, ops_max };
-        return Box::pin(run.execute(report)).await;
+        let run = Apply { comparison: &comparison, token, options, skip_conflicts, ops_max };
+        return Box::pin(apply(run, report)).await;
     }
-    let (mut plan, mut has_steps) = (context.plan(*now, options).await?, false);
+    let (mut plan, mut has_steps) = (comparison.plan(*now, options).await?, false);
     while let Some((versions, decision)) = plan.next().await? {
         has_steps |= matches!(decision, Decision::Undo(_));
         report.decision(&versions, &decision)?;
     }
     if report.is_empty() {
-        Box::pin(context.check_selection()).await?;
+        Box::pin(check_selection(&comparison)).await?;
     }
-    let backup = context.backup.as_ref().map(|backup| backup.name.as_str());
-    let token = Token::new(&context, *now, options)?.to_string();
+    let backup = comparison.backup.as_ref().map(|backup| backup.name.as_str());
+    let token = Token::new(&comparison, *now, options)?.to_string();
     let command = has_steps.then(|| report::apply_command(words, backup, &token));
     report.summarize(&["restore", "revert", "delete", "skip"], (*then, *now), command)?;
     Ok(0)
+}
+
+/// Returns the exit code. An error means that nothing was written.
+async fn apply(run: Apply<'_>, mut report: Report) -> anyhow::Result<u8> {
+    let mut bar = tripod_bench::Progress::hidden();
+    let outcome = run.run(|progress| {
+        match progress {
+            Progress::PassStarted { total } => bar = tripod_bench::Progress::new(total),
+            Progress::Checked { ready } => bar.set(ready, ready, || "keys checked".to_owned()),
+            Progress::Left(versions, decision) => report.decision(versions, decision)?,
+            Progress::Done => report.add("done", 1),
+            Progress::Conflict { versions, changed } => report.conflict(versions, changed)?,
+            Progress::Written { written, total } => {
+                bar.set(written, total, || "keys written".to_owned())
+            }
+            Progress::PassEnded => bar.finish(),
+        }
+        Ok(())
+    });
+    let outcome = outcome.await?;
+    drop(bar);
+    let (code, written) = match outcome {
+        Outcome::Complete { written } => (0, written),
+        Outcome::Conflicts(conflicts) => {
+            let alternative = if run.comparison.is_kubernetes() {
+                ""
+            } else {
+                ", or add --skip-conflicts to leave them as they are"
+            };
+            note!(
+                "Error: {conflicts} keys changed since the preview, so nothing was written; \
+                 preview again{alternative}"
+            );
+            (EXIT_CONFLICT, 0)
+        }
+        Outcome::Incomplete { written, total, error } => {
+            note!(
+                "Error: stopped after {written} of {total} keys: {:#}; run the same command again \
+                 to continue",
+                anyhow::Error::from(error)
+            );
+            (EXIT_INCOMPLETE, written)
+        }
+    };
+    report.add("written", written);
+    let counts = ["written", "done", "conflict", "skip"];
+    // A closed pipe must not turn into the exit code for "nothing written".
+    let _ = report.summarize(&counts, (run.comparison.then, run.token.revision), None);
+    Ok(code)
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use serde_json::Value;
-use tripod::{server::Member, undo::kubernetes::AllocationKeys};
+use tripod::{operations::undo::kubernetes::AllocationKeys, server::Member};
 
 use crate::{EXIT_USAGE, output::note};
 

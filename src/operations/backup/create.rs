@@ -1,27 +1,28 @@
-//! `tripod backup create`: stores a snapshot of a follower in a target, outside the schedule.
+//! Stores a snapshot of a follower in a target, outside the schedule.
 
 use std::{
     io::{self, Write},
-    path::PathBuf,
     time::{Duration, SystemTime},
 };
 
-use anyhow::{Context as _, bail};
 use futures::future::join_all;
 use sha2::{Digest as _, Sha256};
 use tokio::{runtime::Handle, task::spawn_blocking, time::timeout};
 use tonic::Streaming;
-use tripod::{
-    backup::{Exported, Job, Series, Target},
-    config::{Backup, Config},
+use tripod_proto::etcdserverpb::{
+    ResponseHeader, SnapshotRequest, SnapshotResponse, StatusRequest,
+    maintenance_client::MaintenanceClient,
 };
-use tripod_proto::etcdserverpb::{ResponseHeader, SnapshotResponse};
 
-use super::source::{TargetArgs, progress};
+use super::{Error, Progress, throttle};
 use crate::{
-    center, output,
-    output::note,
-    remote::{RemoteClient, environment},
+    backup::{Exported, Job, Name, Series, Target},
+    config::Backup,
+    operations::remote::{
+        self,
+        client::{Client, Retry},
+        error::ErrorKind,
+    },
 };
 
 const CHECKSUM_BYTES: usize = 32;
@@ -30,91 +31,74 @@ const STREAM_TIMEOUT: Duration = Duration::from_secs(600);
 /// A follower that is further behind is not used.
 const LAG_ENTRIES_MAX: u64 = 1_000;
 
-/// Arguments of `backup create`.
-#[derive(Debug, clap::Args)]
-pub(crate) struct CreateArgs {
-    /// Directory created by 'center apply' or 'render' [default: tripod-centers, unless --endpoints is
-    /// given or ETCDCTL_ENDPOINTS names another cluster]
-    #[arg(long, value_name = "DIR")]
-    dir: Option<PathBuf>,
-    /// Client URLs of the members, separated by commas
-    #[arg(long, value_name = "URLS")]
-    endpoints: Option<String>,
-    /// First part of the file name [default: that of the cluster's other backups]
-    #[arg(long)]
-    name: Option<String>,
-    /// Free space to leave on the disk [default: the manifest's, or 1 GiB]
-    #[arg(long, value_name = "BYTES")]
-    reserve_bytes: Option<u64>,
-    #[command(flatten)]
-    target: TargetArgs,
+/// A backup to take.
+pub struct Plan {
+    /// Where to store it.
+    pub settings: Backup,
+    /// The first part of its name, unless `settings` or the cluster's other backups have one.
+    pub cluster: String,
+    /// The client URLs of the members to choose from.
+    pub endpoints: Vec<String>,
 }
 
-pub(super) async fn run(args: CreateArgs) -> anyhow::Result<()> {
-    let given = args.dir.as_deref();
-    let dir = if args.endpoints.is_some() { given } else { center::deployment_dir(given) };
-    // The manifest's target is only for the manifest's cluster.
-    if dir.is_none() && !args.target.is_set() {
-        bail!("pass --target, or --dir with the manifest of this cluster");
-    }
-    let Ok([settings]) = <[Backup; 1]>::try_from(args.target.settings(dir)?) else {
-        bail!("the manifest's target is a directory of each member; pass --target");
-    };
-    let settings = Backup {
-        name: args.name.unwrap_or_else(|| settings.name.clone()),
-        reserve_bytes: args.reserve_bytes.unwrap_or(settings.reserve_bytes),
-        ..settings
-    };
-    settings.validate().map_err(anyhow::Error::msg)?;
-    let (mut env, mut cluster) = (Vec::new(), Config::default().initial_cluster_token);
-    if let Some(dir) = dir {
-        let (manifest, client_env) = center::read_deployment(dir)?;
-        (env, cluster) = (client_env, manifest.cluster.value);
-    }
-    env.extend(args.endpoints.map(|endpoints| ("ETCDCTL_ENDPOINTS".to_owned(), endpoints)));
-    let env = environment(env);
-    let (member, ResponseHeader { cluster_id, revision, .. }) =
-        Box::pin(choose_member(&env)).await?;
-    let time_s = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
-    let stream = timeout(STREAM_TIMEOUT, Box::pin(member.snapshot())).await?;
-    let (mut stream, runtime) = (stream.context("cannot start a snapshot")?, Handle::current());
-    let store = move || {
-        let target = Target::open(&settings)?;
-        let mut known = target.list()?.into_iter().map(|entry| entry.name.series);
-        let known = known.rfind(|series| series.cluster_id == cluster_id);
-        let name = settings.name_or(&known.map_or(cluster, |series| series.name));
-        let job = Job {
-            series: &Series { name, cluster_id },
-            time_s,
-            is_scheduled: false,
-            staging_dir: &std::env::temp_dir(),
-            reserve_bytes: settings.reserve_bytes,
-            throttle: &progress(settings.bytes_per_second),
+/// A new, verified backup.
+#[derive(Debug)]
+pub struct Stored {
+    /// The target that has it.
+    pub location: String,
+    pub name: Name,
+}
+
+impl Plan {
+    /// Takes the backup, with the credentials of `client`. It deletes no older one.
+    pub async fn run(self, client: &Client, on_progress: fn(Progress)) -> Result<Stored, Error> {
+        let Self { settings, cluster, endpoints } = self;
+        let (member, ResponseHeader { cluster_id, revision, .. }) =
+            Box::pin(choose_member(client, &endpoints, on_progress)).await?;
+        let time_s = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
+        let stream = timeout(STREAM_TIMEOUT, Box::pin(snapshot(&member))).await?;
+        let (mut stream, runtime) = (stream.map_err(Error::Snapshot)?, Handle::current());
+        let store = move || {
+            let target = Target::open(&settings)?;
+            let mut known = target.list()?.into_iter().map(|entry| entry.name.series);
+            let known = known.rfind(|series| series.cluster_id == cluster_id);
+            let name = settings.name_or(&known.map_or(cluster, |series| series.name));
+            let job = Job {
+                series: &Series { name, cluster_id },
+                time_s,
+                is_scheduled: false,
+                staging_dir: &std::env::temp_dir(),
+                reserve_bytes: settings.reserve_bytes,
+                throttle: &throttle(settings.bytes_per_second, on_progress),
+            };
+            if let Err(error) = target.clean(&job, false) {
+                on_progress(Progress::NotCleaned(error));
+            }
+            let exported = Exported { revision, time_s };
+            let entry = target.store(&job, |out| {
+                runtime.block_on(receive(&mut stream, out)).map(|()| exported)
+            })?;
+            Ok(Stored { location: target.location().to_owned(), name: entry.name })
         };
-        if let Err(error) = target.clean(&job, false) {
-            note!("warning: {:#}", anyhow::Error::from(error));
-        }
-        let exported = Exported { revision, time_s };
-        let entry = target
-            .store(&job, |out| runtime.block_on(receive(&mut stream, out)).map(|()| exported))?;
-        output::print_line(&format!("stored and verified {}/{}", target.location(), entry.name));
-        Ok(())
-    };
-    spawn_blocking(store).await?
+        spawn_blocking(store).await?
+    }
 }
 
 /// Returns a follower that is up to date, or else the leader, and the header of its status.
-async fn choose_member(env: &[(String, String)]) -> anyhow::Result<(RemoteClient, ResponseHeader)> {
-    let client = RemoteClient::new(env)?;
-    let listed = env.iter().find(|(name, _)| name == "ETCDCTL_ENDPOINTS");
-    let endpoints = listed.map_or("127.0.0.1:2379", |(_, endpoints)| endpoints).split(',');
-    let query = async |endpoint| {
+async fn choose_member(
+    client: &Client,
+    endpoints: &[String],
+    on_progress: fn(Progress),
+) -> Result<(Client, ResponseHeader), Error> {
+    let query = async |endpoint: &String| {
         let member = client.for_endpoint(endpoint)?;
-        let status = member.status().await.with_context(|| format!("cannot reach {endpoint}"))?;
-        anyhow::Ok((member, status))
+        let status = member.call(Retry::Allowed, &StatusRequest {}).await;
+        status
+            .map(|status| (member, status))
+            .map_err(|error| Error::Unreachable(endpoint.clone(), error))
     };
     let (mut members, mut error) = (Vec::new(), None);
-    for result in join_all(endpoints.map(query)).await {
+    for result in join_all(endpoints.iter().map(query)).await {
         match result {
             Ok(member) => members.push(member),
             Err(cause) => error = Some(cause),
@@ -127,12 +111,18 @@ async fn choose_member(env: &[(String, String)]) -> anyhow::Result<(RemoteClient
         (is_stale, status.is_learner, is_leader, applied - status.raft_applied_index)
     });
     let Some((member, status)) = best else {
-        return Err(error.unwrap_or_else(|| anyhow::anyhow!("no endpoints")));
+        let none = || remote::error::Error::new(ErrorKind::NoEndpoints, "no endpoints").into();
+        return Err(error.unwrap_or_else(none));
     };
     if status.leader == 0 {
-        note!("warning: the member has no leader, so the backup may lack recent writes");
+        on_progress(Progress::NoLeader);
     }
     Ok((member, status.header.unwrap_or_default()))
+}
+
+async fn snapshot(member: &Client) -> Result<Streaming<SnapshotResponse>, remote::error::Error> {
+    let mut client = MaintenanceClient::new(member.dial().await?);
+    Ok(client.snapshot(SnapshotRequest {}).await?.into_inner())
 }
 
 /// Writes the stream without its checksum, which it verifies.

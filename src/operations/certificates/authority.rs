@@ -9,39 +9,24 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
-use tripod::centers::{deploy::rendered::CA_FILE, status::EXPIRY_WARNING_S};
 use tripod_common::fs::replace_file;
 use tripod_net::tls::{CertInfo, CertKeyPair, CertificateAuthority};
 use x509_parser::pem::Pem;
 
+use super::{
+    error::{Error, Result},
+    step::Step,
+};
+use crate::centers::{deploy::rendered::CA_FILE, status::EXPIRY_WARNING_S};
+
 /// The key of the signing CA.
-pub(crate) const CA_KEY_FILE: &str = "ca-key.pem";
+pub const CA_KEY_FILE: &str = "ca-key.pem";
 /// The state of a rotation, including the keys of both CAs.
 const ROTATION_FILE: &str = "ca-rotation.json";
 
 /// The CAs of a manifest's `pki`, which are trusted too.
 const OTHERS_FILE: &str = "other-cas.pem";
-
-/// The steps of a rotation, in order. The aliases are from state files of earlier builds.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum,
-)]
-#[serde(rename_all = "kebab-case")]
-pub(super) enum Step {
-    /// Create a new CA and add it to the trust bundles
-    #[serde(alias = "trust-new")]
-    Trust,
-    /// Reissue all certificates from the new CA, once every member trusts it
-    #[serde(alias = "issue-new")]
-    Issue,
-    /// Remove the old CA from the trust bundles, once every member has its new certificate
-    #[serde(alias = "drop-old")]
-    Retire,
-    /// Delete the old CA's key, once no member trusts it
-    Finish,
-}
 
 /// A CA in PEM form. It has no `Debug`, to keep the key out of logs.
 #[derive(Clone, Serialize, Deserialize)]
@@ -67,11 +52,11 @@ pub(super) struct Rotation {
 }
 
 /// The CA that signs, and the CAs to trust.
-pub(crate) struct Authority {
+pub struct Authority {
     dir: PathBuf,
-    pub(crate) signer: CertificateAuthority,
+    pub signer: CertificateAuthority,
     /// The PEM trust bundle, starting with the signer.
-    pub(crate) bundle: String,
+    pub(super) bundle: String,
     /// The contents of [`OTHERS_FILE`].
     others: String,
     pub(super) rotation: Option<Rotation>,
@@ -79,11 +64,13 @@ pub(crate) struct Authority {
 
 impl Authority {
     /// Loads the CA in `dir`.
-    pub(crate) fn load(dir: &Path) -> anyhow::Result<Self> {
+    pub fn load(dir: &Path) -> Result<Self> {
         let path = dir.join(ROTATION_FILE);
-        let context = || format!("cannot read {}", path.display());
         match fs::read(&path) {
-            Ok(bytes) => Self::during(dir, serde_json::from_slice(&bytes).with_context(context)?),
+            Ok(bytes) => Self::during(
+                dir,
+                serde_json::from_slice(&bytes).map_err(Error::file("read", &path))?,
+            ),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let signer =
                     CertificateAuthority::read(&dir.join(CA_FILE), &dir.join(CA_KEY_FILE))?;
@@ -96,11 +83,11 @@ impl Authority {
                     rotation: None,
                 })
             }
-            Err(error) => Err(error).with_context(context),
+            Err(error) => Err(Error::file("read", &path)(error)),
         }
     }
 
-    fn during(dir: &Path, rotation: Rotation) -> anyhow::Result<Self> {
+    fn during(dir: &Path, rotation: Rotation) -> Result<Self> {
         let (signer, other) = match rotation.step {
             Step::Trust => (&rotation.old, rotation.new.certificate.as_str()),
             Step::Issue => (&rotation.new, rotation.old.certificate.as_str()),
@@ -120,7 +107,7 @@ impl Authority {
     }
 
     /// Replaces the other CAs that its members and clients trust.
-    pub(crate) fn also_trusting(self, others: String) -> anyhow::Result<Self> {
+    pub fn also_trusting(self, others: String) -> Result<Self> {
         if others != self.others {
             replace_file(&self.dir.join(OTHERS_FILE), others.as_bytes(), 0o644)?;
         }
@@ -128,13 +115,13 @@ impl Authority {
     }
 
     /// Returns all CAs that its members and clients trust.
-    pub(crate) fn trust_bundle(&self) -> String {
+    pub fn trust_bundle(&self) -> String {
         let divider = if self.others.is_empty() { "" } else { tripod_net::tls::CLIENTS_ONLY };
         [&self.bundle, divider, &self.others].concat()
     }
 
     /// Commits a step of the rotation.
-    pub(super) fn advance(&mut self, rotation: Rotation) -> anyhow::Result<()> {
+    pub(super) fn advance(&mut self, rotation: Rotation) -> Result<()> {
         let bytes = serde_json::to_vec_pretty(&rotation)?;
         let next = Self::during(&self.dir, rotation)?;
         replace_file(&self.dir.join(ROTATION_FILE), &bytes, 0o600)?;
@@ -143,44 +130,43 @@ impl Authority {
     }
 
     /// Writes the bundle and the signer's key to the CA directory.
-    pub(super) fn write(&self) -> anyhow::Result<()> {
+    pub(super) fn write(&self) -> Result<()> {
         let pair = CertKeyPair { cert_pem: self.bundle.clone(), ..self.signer.key_pair().clone() };
         Ok(pair.replace(&self.dir.join(CA_FILE), &self.dir.join(CA_KEY_FILE))?)
     }
 
     /// Ends the rotation, which deletes the old CA's key. [`Self::write`] must have succeeded.
-    pub(super) fn finish(self) -> anyhow::Result<()> {
+    pub(super) fn finish(&self) -> Result<()> {
         let path = self.dir.join(ROTATION_FILE);
         fs::remove_file(&path)
             .and_then(|()| fs::File::open(&self.dir)?.sync_all())
-            .with_context(|| format!("cannot remove {}", path.display()))
+            .map_err(Error::file("remove", &path))
     }
 
     /// Returns whether the signing CA has issued the certificate in `pem`.
-    pub(crate) fn has_issued(&self, pem: &str) -> bool {
+    pub fn has_issued(&self, pem: &str) -> bool {
         is_issued_by(pem, &self.signer.key_pair().cert_pem)
     }
 
     /// Fails if `cert_file` is from a CA that this directory does not know. Going on would replace
     /// every certificate with one that the running members reject.
-    pub(crate) fn check_not_stale(&self, cert_file: &Path) -> anyhow::Result<()> {
+    pub fn check_not_stale(&self, cert_file: &Path) -> Result<()> {
         let pem = fs::read_to_string(cert_file).ok().filter(|pem| parse_leaf(pem).is_some());
-        ensure!(
-            pem.is_none_or(|pem| is_issued_by(&pem, &self.bundle)),
-            "{} was not issued by the CA in {}; if the CA was rotated, restore the copy from after \
-             the rotation",
-            cert_file.display(),
-            self.dir.display()
-        );
+        if pem.is_some_and(|pem| !is_issued_by(&pem, &self.bundle)) {
+            return Err(Error::StaleAuthority {
+                cert: cert_file.to_owned(),
+                dir: self.dir.clone(),
+            });
+        }
         Ok(())
     }
 }
 
-fn read_others(dir: &Path) -> anyhow::Result<String> {
+fn read_others(dir: &Path) -> Result<String> {
     let path = dir.join(OTHERS_FILE);
     match fs::read_to_string(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        result => result.with_context(|| format!("cannot read {}", path.display())),
+        result => result.map_err(Error::file("read", &path)),
     }
 }
 
@@ -190,12 +176,12 @@ fn blocks(pem: &str) -> impl Iterator<Item = Pem> {
 }
 
 /// Parses the first certificate in `pem`.
-pub(crate) fn parse_leaf(pem: &str) -> Option<CertInfo> {
+pub fn parse_leaf(pem: &str) -> Option<CertInfo> {
     CertInfo::parse(&blocks(pem).next()?.contents)
 }
 
 /// Returns whether any certificate in `bundle` has signed the first one in `pem`.
-pub(crate) fn is_issued_by(pem: &str, bundle: &str) -> bool {
+pub fn is_issued_by(pem: &str, bundle: &str) -> bool {
     let Some(leaf) = blocks(pem).next() else { return false };
     let Ok(leaf) = leaf.parse_x509() else { return false };
     blocks(bundle).any(|ca| {
@@ -205,7 +191,7 @@ pub(crate) fn is_issued_by(pem: &str, bundle: &str) -> bool {
 
 /// Returns whether a certificate should be replaced by one with `lifetime_s`: it has less than half
 /// of that left, `status` warns about it, or it would outlive its replacement.
-pub(crate) fn is_due(certificate: &CertInfo, lifetime_s: i64, now: i64) -> bool {
+pub fn is_due(certificate: &CertInfo, lifetime_s: i64, now: i64) -> bool {
     let left_s = certificate.not_after - now;
     left_s <= EXPIRY_WARNING_S.max(lifetime_s / 2) || left_s > lifetime_s
 }

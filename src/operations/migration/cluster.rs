@@ -1,13 +1,10 @@
 //! The calls to the new cluster.
 
-use std::{cell::Cell, ops::Deref};
+use std::cell::Cell;
 
-use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use tripod_proto::{
-    etcdserverpb::{
-        AlarmMember, AlarmType, MigrateRequest, MigrateResponse, RangeRequest, StatusRequest,
-    },
+    etcdserverpb::{MigrateRequest, MigrateResponse, RangeRequest, StatusRequest},
     unary::{self, Unary},
 };
 use tripod_storage::{
@@ -15,7 +12,11 @@ use tripod_storage::{
     migration::{PART_BYTES_MAX, Part, RetainedKeys, Step},
 };
 
-use crate::remote::{
+use super::{
+    error::{Context, Result, WithContext as _},
+    sides::{State, Target},
+};
+use crate::operations::remote::{
     client::{Client, Retry},
     error::{Error, ErrorKind},
 };
@@ -23,46 +24,8 @@ use crate::remote::{
 /// Keys in one page of a listing.
 const PAGE_KEYS: i64 = 10_000;
 
-/// The state of the migration, as the target reports it.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct State(MigrateResponse);
-
-impl Deref for State {
-    type Target = MigrateResponse;
-
-    fn deref(&self) -> &MigrateResponse {
-        &self.0
-    }
-}
-
-impl State {
-    pub(super) fn revision(&self) -> Revision {
-        self.header.unwrap_or_default().revision
-    }
-
-    pub(super) fn cluster_id(&self) -> u64 {
-        self.header.unwrap_or_default().cluster_id
-    }
-
-    /// Returns the member ID of the alarm with which the cutover of this fence stops the source.
-    pub(super) fn alarm_id(&self) -> u64 {
-        self.cluster_id().wrapping_add(self.fence)
-    }
-
-    /// Returns whether a cutover of this fence or an earlier one has raised `alarm`.
-    pub(super) fn has_raised(&self, alarm: &AlarmMember) -> bool {
-        alarm.alarm() == AlarmType::Corrupt
-            && alarm.member_id.wrapping_sub(self.cluster_id()) <= self.fence
-    }
-
-    /// Returns the revision of the cutover if it has happened.
-    pub(super) fn opened_at(&self) -> Option<Revision> {
-        Some(self.opened_at).filter(|revision| *revision > 0)
-    }
-}
-
-/// A client of the new cluster. All its calls are safe to repeat.
-pub(super) struct Target {
+/// A client of the new cluster.
+pub(super) struct Cluster {
     /// With `--user`, and with `--from-user`, which applies once the users have been copied again.
     clients: [Client; 2],
     current: Cell<usize>,
@@ -70,7 +33,7 @@ pub(super) struct Target {
     part_bytes: Cell<usize>,
 }
 
-impl Target {
+impl Cluster {
     pub(super) fn new(clients: [Client; 2]) -> Self {
         Self { clients, current: Cell::new(0), part_bytes: Cell::new(PART_BYTES_MAX) }
     }
@@ -94,15 +57,16 @@ impl Target {
         }
         result
     }
+}
 
-    pub(super) async fn state(&self) -> Result<State> {
+impl Target for Cluster {
+    async fn state(&self) -> Result<State> {
         let response = self.call(&MigrateRequest::default()).await?;
         self.part_bytes.set(usize::try_from(response.part_bytes_max).unwrap_or(usize::MAX));
         Ok(State(response))
     }
 
-    /// Sends `step`. The result shows whether it took effect.
-    pub(super) async fn apply(&self, step: &Step) -> Result<State> {
+    async fn apply(&self, step: &Step) -> Result<State> {
         let mut response = MigrateResponse::default();
         for Part { checksum, index, count, data } in step.to_parts(self.part_bytes.get()) {
             let result = self
@@ -110,27 +74,13 @@ impl Target {
                 .await;
             let is_full =
                 result.as_ref().is_err_and(|it| it.message == Rejected::NoSpace.to_string());
-            response = result.context(match is_full {
-                true => "the new cluster is full; raise its --quota-backend-bytes, run 'tripod ctl alarm disarm' there, and run this again",
-                false => "failed to write to the new cluster",
-            })?;
+            response =
+                result.context(if is_full { Context::TargetFull } else { Context::WriteTarget })?;
         }
         Ok(State(response))
     }
 
-    /// Raises the fence, to a number that no other command gets.
-    pub(super) async fn fence(&self) -> Result<State> {
-        let before = self.state().await?.fence;
-        let state = self.apply(&Step::Fence).await?;
-        // The response may include a later fence.
-        let is_own = state.fence == before + 1 || state.opened_at().is_some();
-        is_own
-            .then_some(state)
-            .ok_or_else(|| super::transient("another command is cutting over too"))
-    }
-
-    /// Returns the keys that are not `retained`.
-    pub(super) async fn stale_keys(&self, retained: &RetainedKeys) -> Result<Vec<Bytes>> {
+    async fn stale_keys(&self, retained: &RetainedKeys) -> Result<Vec<Bytes>> {
         let (mut stale, all) = (Vec::new(), Bytes::from_static(b"\0"));
         let mut request = RangeRequest {
             key: all.clone(),
@@ -143,8 +93,7 @@ impl Target {
             ..RangeRequest::default()
         };
         loop {
-            let page =
-                self.call(&request).await.context("failed to list the new cluster's keys")?;
+            let page = self.call(&request).await.context(Context::ListTarget)?;
             let Some(last) = page.kvs.last() else { return Ok(stale) };
             request.key = [&last.key[..], b"\0"].concat().into();
             let keys = page.kvs.iter().map(|kv| &kv.key[..]).filter(|key| !retained.contains(key));
@@ -152,18 +101,16 @@ impl Target {
         }
     }
 
-    /// Hashes the history up to `revision` as an etcd does that was bumped to `bump_revision`. It takes
-    /// time for each byte, so there is no timeout.
-    pub(super) async fn hash(&self, revision: Revision, bump_revision: Revision) -> Result<State> {
+    async fn hash(&self, revision: Revision, bump_revision: Revision) -> Result<State> {
         // This also finds a member that works.
         self.state().await?;
         let request =
             MigrateRequest { hash_revision: revision, bump_revision, ..MigrateRequest::default() };
         let hash = unary::send(self.client().dial().await?, &request).await;
-        hash.map(State).map_err(Error::from).context("failed to hash the new cluster")
+        hash.map(State).map_err(Error::from).context(Context::HashTarget)
     }
 
-    pub(super) async fn quota_bytes(&self) -> Result<u64> {
+    async fn quota_bytes(&self) -> Result<u64> {
         let bytes = self.call(&StatusRequest {}).await?.db_size_quota;
         Ok(u64::try_from(bytes).ok().filter(|bytes| *bytes > 0).unwrap_or(u64::MAX))
     }

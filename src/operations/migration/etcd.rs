@@ -1,19 +1,20 @@
-//! The calls to etcd. Those of one [`Source`] go to one member, so a linearizable read makes the
-//! later local ones current.
+//! The calls to etcd.
 
 use std::{fs::File, io::Write as _, path::Path, sync::Arc, time::Duration};
 
-use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
+use futures::{
+    StreamExt as _, TryStreamExt as _,
+    future::{join_all, try_join_all},
+    stream,
+};
 use sha2::{Digest as _, Sha256};
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
+    sync::{Semaphore, mpsc},
     task::JoinSet,
     time::timeout,
 };
 use tonic::{Code, Status, Streaming};
-use tripod::centers::protocol::RequestError;
 use tripod_proto::{
     etcdserverpb::{
         AlarmMember, AlarmRequest, AlarmType, AuthRoleListRequest, AuthStatusRequest,
@@ -28,14 +29,22 @@ use tripod_proto::{
 };
 use tripod_storage::{LeaseId, Rejected, Revision, migration::STEP_BYTES_MAX};
 
-use super::{target::State, transient};
-use crate::remote::{
-    client::{Client, Connection},
-    dial::http_client,
-    error::{Error, ErrorKind},
-    flags::GlobalFlags,
+use super::{
+    error::{Context, Error, Result, WithContext as _, transient},
+    sides::{Feed, Member, Source},
+};
+use crate::{
+    centers::protocol::RequestError,
+    operations::remote::{
+        Settings,
+        client::{Client, Connection},
+        dial::http_client,
+        error::{self as remote, ErrorKind},
+    },
 };
 
+/// How long each endpoint gets to name its cluster.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a call may take, and a stream may stall.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -56,18 +65,15 @@ const CHECKSUM_BYTES: usize = 32;
 /// As a key, the lowest one. As the end of a range, no end.
 const ZERO: Bytes = Bytes::from_static(b"\0");
 
-/// A connection to one member of etcd.
-pub(super) struct Source(Connection);
+/// A client of etcd.
+pub(super) struct Etcd(pub(super) Client);
 
-/// The events of a watch on all keys, in whole revisions.
-pub(super) struct Feed {
-    pub(super) responses: mpsc::UnboundedReceiver<(Result<Vec<Event>>, OwnedSemaphorePermit)>,
-    _reader: JoinSet<()>,
-}
+/// A connection to one member of etcd.
+pub(super) struct EtcdMember(Connection);
 
 /// What a [`Feed`] reads from.
 struct Watch {
-    source: Source,
+    source: EtcdMember,
     /// `None` while several watchers catch up.
     stream: Option<Batches>,
     /// The last revision that it has returned, or 0.
@@ -91,8 +97,8 @@ fn revision(event: &Event) -> Revision {
 impl Batches {
     async fn next(&mut self) -> Result<WatchResponse> {
         loop {
-            let response = self.responses.message().await.map_err(Error::from);
-            let response = response.context("the watch of etcd has failed")?;
+            let response = self.responses.message().await.map_err(remote::Error::from);
+            let response = response.context(Context::Watch)?;
             let mut response = response.ok_or_else(|| transient("etcd has closed the watch"))?;
             self.bytes += prost::Message::encoded_len(&response);
             self.events.append(&mut response.events);
@@ -103,10 +109,9 @@ impl Batches {
                 self.bytes = self.events.iter().map(prost::Message::encoded_len).sum();
                 return Ok(response);
             }
-            ensure!(
-                self.bytes <= STEP_BYTES_MAX,
-                "revision {last} exceeds 256 MiB; compact etcd, and run this again"
-            );
+            if self.bytes > STEP_BYTES_MAX {
+                return Err(Error::RevisionTooLarge(last));
+            }
         }
     }
 
@@ -115,18 +120,6 @@ impl Batches {
         timeout(STALL_TIMEOUT, self.next())
             .await
             .map_err(|_| transient("etcd's watch has stalled"))?
-    }
-}
-
-/// Returns whether `endpoint` serves the v2 API. It may then have keys that it does not list.
-pub(super) async fn serves_v2(endpoint: &str, flags: &GlobalFlags) -> Result<bool> {
-    match http_client(endpoint, flags)?
-        .get::<serde::de::IgnoredAny>("/v2/keys/", CALL_TIMEOUT)
-        .await
-    {
-        Ok(_) => Ok(true),
-        Err(RequestError::Rejected { status: status @ (401 | 404), .. }) => Ok(status == 401),
-        Err(error) => Err(anyhow::anyhow!("{endpoint}: {error}")),
     }
 }
 
@@ -171,8 +164,8 @@ impl Watch {
 }
 
 async fn within<T>(limit: Duration, call: impl Future<Output = Result<T, Status>>) -> Result<T> {
-    let result = timeout(limit, call).await.map_err(|_| Error::timeout());
-    result.and_then(|result| Ok(result?)).context("a request to etcd failed")
+    let result = timeout(limit, call).await.map_err(|_| remote::Error::timeout());
+    result.and_then(|result| Ok(result?)).context(Context::CallSource)
 }
 
 async fn next<T>(stream: &mut Streaming<T>) -> Result<T> {
@@ -180,11 +173,62 @@ async fn next<T>(stream: &mut Streaming<T>) -> Result<T> {
     message.ok_or_else(|| transient("etcd has closed a stream"))
 }
 
-impl Source {
-    pub(super) async fn connect(client: &Client) -> Result<Self> {
-        Ok(Self(client.dial().await.context("failed to connect to etcd")?))
+async fn serves_v2(endpoint: &str, settings: &Settings) -> Result<bool> {
+    let mut client = http_client(endpoint, settings)?;
+    match client.get::<serde::de::IgnoredAny>("/v2/keys/", CALL_TIMEOUT).await {
+        Ok(_) => Ok(true),
+        Err(RequestError::Rejected { status: status @ (401 | 404), .. }) => Ok(status == 401),
+        Err(error) => Err(Error::Http { endpoint: endpoint.to_owned(), error }),
+    }
+}
+
+impl Source for Etcd {
+    type Member = EtcdMember;
+
+    async fn connect(&self) -> Result<EtcdMember> {
+        Ok(EtcdMember(self.0.dial().await.context(Context::Connect)?))
     }
 
+    fn fail_over(&self, reason: String) {
+        self.0.fail_over(reason);
+    }
+
+    fn has_user(&self) -> bool {
+        !self.0.settings().user.is_empty()
+    }
+
+    async fn cluster_ids(&self) -> Vec<u64> {
+        let id = async |endpoint: &String| {
+            let etcd = Self(self.0.for_endpoint(endpoint).ok()?);
+            let header = async { etcd.connect().await?.header().await };
+            Some(timeout(PROBE_TIMEOUT, header).await.ok()?.ok()?.cluster_id)
+        };
+        join_all(self.0.settings().endpoints.iter().map(id)).await.into_iter().flatten().collect()
+    }
+
+    async fn serves_v2(&self) -> Result<bool> {
+        let settings = self.0.settings();
+        // Each member has its own --enable-v2.
+        let answers = join_all(settings.endpoints.iter().map(|it| serves_v2(it, settings))).await;
+        if answers.iter().any(|it| matches!(it, Ok(true))) {
+            return Ok(true);
+        }
+        answers.into_iter().reduce(Result::or).expect("a client has an endpoint")
+    }
+
+    async fn with_all_members(&self) -> Result<Self> {
+        let members = self.connect().await?.call(MemberListRequest::default()).await?.members;
+        let mut settings = self.0.settings().clone();
+        settings.endpoints.extend(members.into_iter().flat_map(|member| member.client_ur_ls));
+        Ok(Self(Client::new(&settings)?))
+    }
+
+    async fn is_refused_by_all(&self) -> bool {
+        self.0.is_refused_by_all().await
+    }
+}
+
+impl EtcdMember {
     async fn call<R: Unary>(&self, request: R) -> Result<R::Response> {
         within(CALL_TIMEOUT, unary::send(self.0.clone(), &request)).await
     }
@@ -192,32 +236,6 @@ impl Source {
     async fn read_at(&self, revision: Revision) -> Result<ResponseHeader> {
         let request = RangeRequest { key: ZERO, revision, count_only: true, ..Default::default() };
         Ok(self.call(request).await?.header.unwrap_or_default())
-    }
-
-    /// Returns the header of a linearizable read.
-    pub(super) async fn header(&self) -> Result<ResponseHeader> {
-        self.read_at(0).await
-    }
-
-    /// Like [`Source::header`], but fails unless the caller is an administrator.
-    pub(super) async fn check_root(&self) -> Result<ResponseHeader> {
-        self.call(AuthRoleListRequest {}).await?;
-        self.header().await
-    }
-
-    /// Returns the compact revision if it is above `revision`, which must exist.
-    pub(super) async fn compacted_past(&self, revision: Revision) -> Result<Option<Revision>> {
-        let revision = revision.max(1);
-        match self.read_at(revision).await {
-            Err(error)
-                if error
-                    .downcast_ref()
-                    .is_some_and(|it: &Error| it.kind == ErrorKind::Compacted) => {}
-            result => return result.map(|_| None),
-        }
-        // Only a watch reports it cheaply.
-        let response = self.start_watch(Bytes::new(), revision).await?.due().await?;
-        Ok(Some(response.compact_revision).filter(|it| *it > revision))
     }
 
     /// Returns a watch's responses after the one that confirms it.
@@ -242,13 +260,33 @@ impl Source {
                 .cancel_reason
                 .rsplit_once("desc = ")
                 .unwrap_or(("", &created.cancel_reason));
-            return Err(transient(reason)).context("etcd has refused to watch all keys");
+            return Err(transient(reason)).context(Context::StartWatch);
         }
         Ok(Batches { responses, events: Vec::new(), bytes: 0 })
     }
+}
 
-    /// Watches all keys from a revision, or from now if it is 0.
-    pub(super) async fn watch(&self, from: Revision) -> Result<Feed> {
+impl Member for EtcdMember {
+    async fn header(&self) -> Result<ResponseHeader> {
+        self.read_at(0).await
+    }
+
+    async fn check_root(&self) -> Result<()> {
+        self.call(AuthRoleListRequest {}).await.map(drop)
+    }
+
+    async fn compacted_past(&self, revision: Revision) -> Result<Option<Revision>> {
+        let revision = revision.max(1);
+        match self.read_at(revision).await {
+            Err(error) if error.request().is_some_and(|it| it.kind == ErrorKind::Compacted) => {}
+            result => return result.map(|_| None),
+        }
+        // Only a watch reports it cheaply.
+        let response = self.start_watch(Bytes::new(), revision).await?.due().await?;
+        Ok(Some(response.compact_revision).filter(|it| *it > revision))
+    }
+
+    async fn watch(&self, from: Revision) -> Result<Feed> {
         let (source, stream) = (Self(self.0.clone()), self.start_watch(ZERO, from).await?);
         let mut watch = Watch { source, stream: Some(stream), last: 0, lag: 0 };
         let ((sender, responses), mut reader) = (mpsc::unbounded_channel(), JoinSet::new());
@@ -269,11 +307,9 @@ impl Source {
         Ok(Feed { responses, _reader: reader })
     }
 
-    /// Saves a verified snapshot to an unnamed file in `dir`. `progress` gets the bytes so far and in all.
-    pub(super) async fn snapshot(&self, dir: &Path, progress: impl Fn(u64, u64)) -> Result<File> {
-        let failure =
-            || format!("failed to save a snapshot in {}; choose another --temp-dir", dir.display());
-        let mut file = tempfile::tempfile_in(dir).with_context(failure)?;
+    async fn snapshot(&self, dir: &Path, progress: impl Fn(u64, u64)) -> Result<File> {
+        let failure = || Context::SaveSnapshot(dir.to_owned());
+        let mut file = tempfile::tempfile_in(dir).context(failure())?;
         let mut client = MaintenanceClient::new(self.0.clone());
         let mut stream =
             within(STALL_TIMEOUT, client.snapshot(SnapshotRequest {})).await?.into_inner();
@@ -287,26 +323,13 @@ impl Source {
                     .ok_or_else(|| transient("the snapshot's checksum is wrong"));
             }
             hash.update(&message.blob);
-            file.write_all(&message.blob).with_context(failure)?;
+            file.write_all(&message.blob).context(failure())?;
             bytes += message.blob.len() as u64;
             progress(bytes, bytes + message.remaining_bytes);
         }
     }
 
-    /// Returns whether the target is known to have the current users and roles. Only a snapshot has
-    /// their passwords.
-    pub(super) async fn has_same_users(&self, target: &State) -> Result<bool> {
-        if let Some(source) = self.auth_status().await? {
-            return Ok(source == (target.auth_enabled, target.auth_revision));
-        }
-        // etcd 3.4 does not report the revision.
-        Ok(target.auth_revision == 1
-            && self.call(AuthUserListRequest {}).await?.users.is_empty()
-            && self.call(AuthRoleListRequest {}).await?.roles.is_empty())
-    }
-
-    /// Returns whether authentication is enabled, and the revision of the users and roles.
-    pub(super) async fn auth_status(&self) -> Result<Option<(bool, u64)>> {
+    async fn auth_status(&self) -> Result<Option<(bool, u64)>> {
         let status = async {
             match unary::send(self.0.clone(), &AuthStatusRequest {}).await {
                 Err(status) if status.code() == Code::Unimplemented => Ok(None),
@@ -316,8 +339,12 @@ impl Source {
         within(CALL_TIMEOUT, status).await
     }
 
-    /// Returns the ID of each lease, and its granted TTL in seconds.
-    pub(super) async fn leases(&self) -> Result<Vec<(LeaseId, i64)>> {
+    async fn has_users_or_roles(&self) -> Result<bool> {
+        Ok(!self.call(AuthUserListRequest {}).await?.users.is_empty()
+            || !self.call(AuthRoleListRequest {}).await?.roles.is_empty())
+    }
+
+    async fn leases(&self) -> Result<Vec<(LeaseId, i64)>> {
         let ids = self.call(LeaseLeasesRequest {}).await?.leases.into_iter().map(|lease| lease.id);
         let ttl = async |id| {
             self.call(LeaseTimeToLiveRequest { id, keys: false })
@@ -331,52 +358,27 @@ impl Source {
         Ok(leases)
     }
 
-    /// Hashes the whole history. It takes time for each byte, so there is no timeout.
-    pub(super) async fn hash(&self) -> Result<HashKvResponse> {
+    async fn hash(&self) -> Result<HashKvResponse> {
         let hash = unary::send(self.0.clone(), &HashKvRequest { revision: 0 }).await;
-        hash.map_err(Error::from).context("failed to hash etcd")
+        hash.map_err(remote::Error::from).context(Context::HashSource)
     }
 
-    pub(super) async fn alarms(&self) -> Result<Vec<AlarmMember>> {
+    async fn alarms(&self) -> Result<Vec<AlarmMember>> {
         Ok(self.call(AlarmRequest::default()).await?.alarms)
     }
 
-    /// Returns whether an alarm stops all writes. The list of alarms does not show that: before etcd 3.6,
-    /// raising or clearing `NOSPACE` cancels the effect of `CORRUPT`.
-    pub(super) async fn is_stopped(&self) -> Result<bool> {
+    async fn is_stopped(&self) -> Result<bool> {
         // No lease has this ID.
         let Err(error) = self.call(LeaseRevokeRequest { id: 0 }).await else { return Ok(false) };
-        let is = |it: Rejected| {
-            error.downcast_ref().is_some_and(|error: &Error| error.message == it.to_string())
-        };
+        let is =
+            |it: Rejected| error.request().is_some_and(|error| error.message == it.to_string());
         match (is(Rejected::Corrupt), is(Rejected::LeaseNotFound)) {
             (false, false) => Err(error),
             (is_stopped, _) => Ok(is_stopped),
         }
     }
 
-    pub(super) async fn client_urls(&self) -> Result<Vec<String>> {
-        let members = self.call(MemberListRequest::default()).await?.members;
-        Ok(members.into_iter().flat_map(|member| member.client_ur_ls).collect())
-    }
-
-    /// Clears the alarms of the cutovers up to the fence of `state`. A later one may still open the target.
-    pub(super) async fn resume(&self, state: &State) -> Result<()> {
-        for alarm in self.alarms().await?.iter().filter(|alarm| state.has_raised(alarm)) {
-            self.set_stopped(alarm.member_id, false).await?;
-        }
-        let is_stopped =
-            self.alarms().await?.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt);
-        ensure!(
-            !is_stopped,
-            "it has a CORRUPT alarm of another cutover, or of its own; see 'etcdctl alarm list'"
-        );
-        Ok(())
-    }
-
-    /// Raises or clears the alarm with this `id`. Unlike `NOSPACE`, `CORRUPT` also stops deletes,
-    /// compactions and the expiry of leases.
-    pub(super) async fn set_stopped(&self, id: u64, is_stopped: bool) -> Result<()> {
+    async fn set_stopped(&self, id: u64, is_stopped: bool) -> Result<()> {
         let action = if is_stopped { AlarmAction::Activate } else { AlarmAction::Deactivate };
         let alarm = AlarmType::Corrupt.into();
         self.call(AlarmRequest { action: action.into(), member_id: id, alarm }).await.map(drop)

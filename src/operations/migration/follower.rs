@@ -2,7 +2,6 @@
 
 use std::{fs::File, time::Duration};
 
-use anyhow::{Context as _, Result, ensure};
 use tokio::{
     sync::mpsc,
     task::spawn_blocking,
@@ -18,11 +17,10 @@ use tripod_storage::{
 
 use super::{
     Migration,
-    source::{Feed, Source},
-    target::State,
-    transient,
+    error::{Context, Error, Result, WithContext as _, transient},
+    progress::Progress,
+    sides::{Feed, Member as _, Source, State, Target},
 };
-use crate::output::print_progress;
 
 /// With a lag of more revisions, a snapshot is quicker than a watch, and cheaper for etcd.
 const LAG_MAX: Revision = 100_000;
@@ -32,20 +30,19 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 const MEGABYTE: u64 = 1_000_000;
 const NO_COMPACTION: Revision = -1;
-const UNREADABLE: &str = "failed to read etcd's snapshot";
 
 /// One connection to the source, and how far the target has got.
-pub(super) struct Follower<'a> {
-    migration: &'a Migration,
-    pub(super) source: Source,
+pub(super) struct Follower<'a, S: Source, T> {
+    migration: &'a Migration<S, T>,
+    pub(super) source: S::Member,
     feed: Feed,
     pub(super) state: State,
 }
 
-impl<'a> Follower<'a> {
+impl<'a, S: Source, T: Target> Follower<'a, S, T> {
     /// Begins or continues the migration. Loads a snapshot if a watch cannot continue it.
-    pub(super) async fn connect(migration: &'a Migration) -> Result<Self> {
-        let source = Source::connect(&migration.source).await?;
+    pub(super) async fn connect(migration: &'a Migration<S, T>) -> Result<Self> {
+        let source = migration.source.connect().await?;
         let source_id = source.header().await?.cluster_id;
         let begin = Step::Begin { source_id };
         let state = migration.target.state().await?;
@@ -55,7 +52,7 @@ impl<'a> Follower<'a> {
                 (follower.download().await?, migration.target.quota_bytes().await?);
             let (verdict, reader) =
                 spawn_blocking(move || (check_snapshot(&reader, quota_bytes), reader)).await?;
-            verdict.context(UNREADABLE)?.context("nothing was copied")?;
+            verdict.context(Context::ReadSnapshot)?.context(Context::NothingCopied)?;
             follower.apply(&begin).await?;
             follower.load(reader).await?;
             return Ok(follower);
@@ -65,11 +62,9 @@ impl<'a> Follower<'a> {
         if state.opened_at().is_some() {
             return Ok(Self { migration, feed: source.watch(0).await?, source, state });
         }
-        ensure!(
-            revision <= latest,
-            "etcd is at revision {latest}, but was at {revision} earlier, so it has been restored; \
-             migrate to a new cluster"
-        );
+        if revision > latest {
+            return Err(Error::SourceRestored { latest, copied: revision });
+        }
         let is_far = revision == 1
             || latest - revision > LAG_MAX
             || source.compacted_past(revision).await?.is_some();
@@ -85,11 +80,11 @@ impl<'a> Follower<'a> {
 
     async fn download(&self) -> Result<Reader<File>> {
         let progress = |bytes, total: u64| {
-            let (bytes, total) = (bytes / MEGABYTE, total.div_ceil(MEGABYTE));
-            self.migration.report(format!("downloading a snapshot: {bytes} of {total} MB"));
+            let (megabytes, total) = (bytes / MEGABYTE, total.div_ceil(MEGABYTE));
+            self.migration.report(Progress::Downloading { megabytes, total });
         };
         let file = self.source.snapshot(&self.migration.temp_dir, progress).await?;
-        Reader::open(file).context(UNREADABLE)
+        Reader::open(file).context(Context::ReadSnapshot)
     }
 
     async fn apply(&mut self, step: &Step) -> Result<()> {
@@ -99,7 +94,7 @@ impl<'a> Follower<'a> {
 
     /// Copies the users and roles from a snapshot.
     async fn load_users(&mut self, reader: &Reader<File>) -> Result<()> {
-        let tables = read_auth(reader).context(UNREADABLE)?;
+        let tables = read_auth(reader).context(Context::ReadSnapshot)?;
         let (is_enabled, revision) = (tables.enabled, tables.revision);
         self.apply(&Step::Users(tables)).await?;
         // Without any change, etcd's revision is 0 or 1, and the target's 1 or 2.
@@ -112,9 +107,13 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Copies the users and roles if they may have changed.
+    /// Copies the users and roles if they may have changed. Only a snapshot has their passwords.
     pub(super) async fn sync_users(&mut self) -> Result<()> {
-        if !self.source.has_same_users(&self.state).await? {
+        let is_same = match self.source.auth_status().await? {
+            Some(source) => source == (self.state.auth_enabled, self.state.auth_revision),
+            None => self.state.auth_revision == 1 && !self.source.has_users_or_roles().await?,
+        };
+        if !is_same {
             self.load_users(&self.download().await?).await?;
         }
         Ok(())
@@ -124,7 +123,7 @@ impl<'a> Follower<'a> {
     pub(super) async fn reload_users(&mut self) -> Result<Revision> {
         let reader = self.download().await?;
         self.load_users(&reader).await?;
-        spawn_blocking(move || read_bump(&reader)).await?.context(UNREADABLE)
+        spawn_blocking(move || read_bump(&reader)).await?.context(Context::ReadSnapshot)
     }
 
     async fn load(&mut self, mut reader: Reader<File>) -> Result<()> {
@@ -133,13 +132,12 @@ impl<'a> Follower<'a> {
         // First, so that the keys are never less protected than at the source.
         self.load_users(&reader).await?;
         let mut stale = Vec::new();
-        if after > 1 && read_compact_revision(&reader).context(UNREADABLE)? > after {
-            print_progress(&format!(
-                "etcd has compacted revision {after}; starting over from the snapshot"
-            ));
+        if after > 1 && read_compact_revision(&reader).context(Context::ReadSnapshot)? > after {
+            self.migration.report(Progress::StartingOver { revision: after });
             let retained;
             (retained, reader) = spawn_blocking(|| (RetainedKeys::read(&reader), reader)).await?;
-            stale = self.migration.target.stale_keys(&retained.context(UNREADABLE)?).await?;
+            stale =
+                self.migration.target.stale_keys(&retained.context(Context::ReadSnapshot)?).await?;
         }
         let (sender, mut steps) = mpsc::channel(1);
         let emit = move |step| sender.blocking_send(step).is_ok();
@@ -151,10 +149,9 @@ impl<'a> Follower<'a> {
             if self.state.revision() != last.max(*compact_revision) {
                 return Err(transient("another 'tripod migrate' is copying too"));
             }
-            self.migration
-                .report(format!("loading the snapshot: revision {last} of about {latest}"));
+            self.migration.report(Progress::Loading { revision: last, latest });
         }
-        planner.await?.context(UNREADABLE)
+        planner.await?.context(Context::ReadSnapshot)
     }
 
     /// Copies the revisions that have arrived, or that do by `deadline`. Returns false if there were none.
@@ -235,7 +232,7 @@ impl<'a> Follower<'a> {
             if lag > LAG_MAX && self.feed.responses.is_empty() {
                 return Err(transient(format!("etcd's watch is {lag} revisions behind")));
             } else if lag > 0 && heard_at.elapsed() >= CHECK_INTERVAL {
-                self.migration.report(format!("waiting for etcd's watch: {lag} revisions behind"));
+                self.migration.report(Progress::Waiting { lag });
             }
         }
         Ok(latest)
@@ -252,12 +249,8 @@ impl<'a> Follower<'a> {
         let (latest, revision) = (self.source.header().await?.revision, self.state.revision());
         let alarms = self.source.alarms().await?;
         self.migration.report(match alarms.iter().any(|it| self.state.has_raised(it)) {
-            true => {
-                "paused: a cutover has stopped etcd's writes; if it was killed, run it again, or \
-                     run 'tripod migrate cancel'"
-                    .to_owned()
-            }
-            false => format!("following at revision {revision}, {} behind", latest - revision),
+            true => Progress::Paused,
+            false => Progress::Following { revision, lag: latest - revision },
         });
         self.catch_up().await?;
         self.sync_compaction().await

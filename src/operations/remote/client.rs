@@ -27,11 +27,10 @@ use tripod_proto::{
 };
 
 use super::{
+    Settings,
     dial::{Address, Dialer},
     error::{Error, ErrorKind},
-    flags::GlobalFlags,
 };
-use crate::output::print_progress;
 
 /// Delay before an endpoint or a request is retried.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
@@ -45,11 +44,11 @@ const NEXT_ENDPOINT_DELAY: Duration = Duration::from_millis(300);
 const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(10);
 
 /// A channel that attaches the auth token and durability level to every request.
-pub(crate) type Connection = InterceptedService<Channel, RequestMetadata>;
+pub type Connection = InterceptedService<Channel, RequestMetadata>;
 
 /// Optional metadata attached to every request.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RequestMetadata {
+pub struct RequestMetadata {
     token: Option<MetadataValue<Ascii>>,
     durability: Option<MetadataValue<Ascii>>,
 }
@@ -67,8 +66,8 @@ impl Interceptor for RequestMetadata {
 }
 
 /// Parses `--durability`. Returns `None` to use the cluster's setting.
-fn durability(global: &GlobalFlags) -> Result<Option<MetadataValue<Ascii>>, Error> {
-    match global.durability.as_str() {
+fn durability(settings: &Settings) -> Result<Option<MetadataValue<Ascii>>, Error> {
+    match settings.durability.as_str() {
         "" => Ok(None),
         "quorum" => Ok(Some(MetadataValue::from_static("quorum"))),
         "site" => Ok(Some(MetadataValue::from_static("site"))),
@@ -80,7 +79,7 @@ fn durability(global: &GlobalFlags) -> Result<Option<MetadataValue<Ascii>>, Erro
 
 /// Whether a request is safe to retry if its response is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Retry {
+pub enum Retry {
     /// The request is idempotent and may be retried.
     Allowed,
     /// The request may already have been applied and must not be retried.
@@ -129,10 +128,9 @@ impl Server {
 }
 
 /// A client for a set of interchangeable endpoints.
-pub(crate) struct Client {
+pub struct Client {
     servers: Vec<Server>,
-    dial_timeout: Duration,
-    command_timeout: Duration,
+    settings: Settings,
     /// Name and password.
     user: Option<(String, String)>,
     /// What every request has, unless a login provides the token.
@@ -152,52 +150,54 @@ struct State {
 }
 
 impl Client {
-    /// Creates a client for `global.endpoints`. It connects lazily.
+    /// Creates a client for `settings.endpoints`. It connects lazily.
     ///
     /// # Errors
     /// Fails if there are no endpoints, or if an endpoint or the TLS flags are invalid.
-    pub(crate) fn new(global: &GlobalFlags) -> Result<Self, Error> {
-        if global.endpoints.is_empty() {
+    pub fn new(settings: &Settings) -> Result<Self, Error> {
+        if settings.endpoints.is_empty() {
             return Err(Error::new(ErrorKind::NoEndpoints, "etcdclient: no available endpoints"));
         }
-        let is_secure = |name: &str| Address::parse(name, global).secure;
-        let dialer = if global.endpoints.iter().any(|name| is_secure(name)) {
-            Some(Dialer::new(global)?)
+        let is_secure = |name: &str| Address::parse(name, settings).secure;
+        let dialer = if settings.endpoints.iter().any(|name| is_secure(name)) {
+            Some(Dialer::new(settings)?)
         } else {
             None
         };
-        let endpoints = global.endpoints.iter().map(|name| {
-            let endpoint = Endpoint::from_shared(Address::parse(name, global).uri())
+        let endpoints = settings.endpoints.iter().map(|name| {
+            let endpoint = Endpoint::from_shared(Address::parse(name, settings).uri())
                 .map_err(|error| Error::usage(format!("bad endpoint {name:?}: {error}")))?
-                .connect_timeout(global.dial_timeout)
-                .http2_keep_alive_interval(global.keepalive_time.max(KEEPALIVE_TIME_MIN))
-                .keep_alive_timeout(global.keepalive_timeout);
+                .connect_timeout(settings.dial_timeout)
+                .http2_keep_alive_interval(settings.keepalive_time.max(KEEPALIVE_TIME_MIN))
+                .keep_alive_timeout(settings.keepalive_timeout);
             let dialer = dialer.clone().filter(|_| is_secure(name));
             Ok::<_, Error>(Server { name: name.clone(), endpoint, dialer })
         });
-        let token = Some(&global.auth_jwt_token)
+        let token = Some(&settings.auth_jwt_token)
             .filter(|token| !token.is_empty())
             .map(|token| token.parse());
         let token = token.transpose().map_err(|_| Error::usage("--auth-jwt-token is not ASCII"))?;
         Ok(Self {
             servers: endpoints.collect::<Result<_, _>>()?,
-            dial_timeout: global.dial_timeout,
-            command_timeout: global.command_timeout,
-            user: credentials(global),
-            metadata: RequestMetadata { token, durability: durability(global)? },
+            settings: settings.clone(),
+            user: credentials(settings),
+            metadata: RequestMetadata { token, durability: durability(settings)? },
             state: RefCell::default(),
         })
     }
 
-    /// Creates a client for a single endpoint with the same flags.
-    pub(crate) fn for_endpoint(&self, global: &GlobalFlags, endpoint: &str) -> Result<Self, Error> {
-        let global = GlobalFlags { endpoints: vec![endpoint.to_owned()], ..global.clone() };
-        Self::new(&global)
+    /// Creates a client for a single endpoint with the same settings.
+    pub fn for_endpoint(&self, endpoint: &str) -> Result<Self, Error> {
+        Self::new(&Settings { endpoints: vec![endpoint.to_owned()], ..self.settings.clone() })
+    }
+
+    pub(in crate::operations) fn settings(&self) -> &Settings {
+        &self.settings
     }
 
     /// Also accepts endpoints that have no quorum or are learners, for requests that a member serves
     /// from its local state.
-    pub(crate) fn allow_local_reads(&self) {
+    pub fn allow_local_reads(&self) {
         self.state.borrow_mut().probe = Probe::Liveness;
     }
 
@@ -205,11 +205,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the server returns an error or the timeout expires.
-    pub(crate) async fn call<R: Unary>(
-        &self,
-        retry: Retry,
-        request: &R,
-    ) -> Result<R::Response, Error> {
+    pub async fn call<R: Unary>(&self, retry: Retry, request: &R) -> Result<R::Response, Error> {
         let response = self.exchange(retry, R::PATH, request.encode_to_vec().into()).await?;
         Ok(unary::decode(response)?)
     }
@@ -227,7 +223,7 @@ impl Client {
     }
 
     /// Like [`Client::call`], but runs an arbitrary `request` on the connection.
-    pub(crate) async fn call_with<T>(
+    pub async fn call_with<T>(
         &self,
         retry: Retry,
         request: impl AsyncFn(Connection) -> Result<Response<T>, Status>,
@@ -256,8 +252,9 @@ impl Client {
                 sleep(RETRY_BACKOFF).await;
             }
         };
-        let result: Result<T, Error> =
-            timeout(self.command_timeout, attempts).await.unwrap_or_else(|_| Err(Error::timeout()));
+        let result: Result<T, Error> = timeout(self.settings.command_timeout, attempts)
+            .await
+            .unwrap_or_else(|_| Err(Error::timeout()));
         let has_endpoint_failed = result.as_ref().is_err_and(Error::is_endpoint_failure);
         // The connection exists only if the request was sent.
         let was_sent = self.state.borrow().connection.is_some();
@@ -272,7 +269,7 @@ impl Client {
         if result.is_err() {
             let reason = self.state.borrow_mut().last_error.take();
             if let Some(reason) = reason.filter(|_| has_endpoint_failed) {
-                print_progress(&format!("warning: {reason}"));
+                (self.settings.on_warning)(&reason);
             }
         }
         result
@@ -282,12 +279,12 @@ impl Client {
     ///
     /// # Errors
     /// Fails if no endpoint is reachable or authentication fails.
-    pub(crate) async fn dial(&self) -> Result<Connection, Error> {
-        match timeout_at(Instant::now() + self.dial_timeout, self.connection()).await {
+    pub async fn dial(&self) -> Result<Connection, Error> {
+        match timeout_at(Instant::now() + self.settings.dial_timeout, self.connection()).await {
             Ok(connection) => connection,
             Err(_) => {
                 if let Some(reason) = self.state.borrow_mut().last_error.take() {
-                    print_progress(&format!("warning: {reason}"));
+                    (self.settings.on_warning)(&reason);
                 }
                 Err(Error::timeout())
             }
@@ -295,17 +292,17 @@ impl Client {
     }
 
     /// Returns whether nothing listens at any endpoint. A timeout does not show that.
-    pub(crate) async fn is_refused_by_all(&self) -> bool {
+    pub(in crate::operations) async fn is_refused_by_all(&self) -> bool {
         let refused = Error::connection(&std::io::Error::from(Errno::CONNREFUSED));
         let is_refused = async |server: &Server| {
-            let result = timeout(self.dial_timeout, server.connect()).await;
+            let result = timeout(self.settings.dial_timeout, server.connect()).await;
             matches!(result, Ok(Err(error)) if Error::connection(&error) == refused)
         };
         join_all(self.servers.iter().map(is_refused)).await.into_iter().all(|it| it)
     }
 
     /// Drops the current connection and advances to the next endpoint.
-    pub(crate) fn fail_over(&self, reason: String) {
+    pub fn fail_over(&self, reason: String) {
         let mut state = self.state.borrow_mut();
         state.connection = None;
         let name = &self.servers[state.index % self.servers.len()].name;
@@ -390,15 +387,15 @@ impl Client {
     }
 }
 
-/// Returns the user name and password from the flags.
-fn credentials(global: &GlobalFlags) -> Option<(String, String)> {
+/// Returns the user name and password from the settings.
+fn credentials(settings: &Settings) -> Option<(String, String)> {
     // etcdctl ignores a password without a user.
-    if global.user.is_empty() || !global.auth_jwt_token.is_empty() {
+    if settings.user.is_empty() || !settings.auth_jwt_token.is_empty() {
         return None;
     }
-    if !global.password.is_empty() {
-        return Some((global.user.clone(), global.password.clone()));
+    if !settings.password.is_empty() {
+        return Some((settings.user.clone(), settings.password.clone()));
     }
-    let (name, password) = global.user.split_once(':').unwrap_or((&global.user, ""));
+    let (name, password) = settings.user.split_once(':').unwrap_or((&settings.user, ""));
     Some((name.to_owned(), password.to_owned()))
 }

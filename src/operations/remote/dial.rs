@@ -13,10 +13,10 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 use tonic::codegen::{Service, http::Uri};
-use tripod::centers::protocol::RecoveryClient;
-use tripod_net::tls::{Connector, Settings, Trust};
+use tripod_net::tls::{self, Connector, Trust};
 
-use super::{error::Error, flags::GlobalFlags};
+use super::{Settings, error::Error};
+use crate::{centers::protocol::RecoveryClient, config::UrlError, operations::display_chain};
 
 /// Default port of `https` endpoints.
 const DEFAULT_PORT: u16 = 443;
@@ -44,16 +44,16 @@ pub(super) struct Address {
 impl Address {
     /// Parses an endpoint. Without a scheme, TLS is used if any TLS file is configured or
     /// `--insecure-transport` is false. The host defaults to localhost.
-    pub(super) fn parse(endpoint: &str, global: &GlobalFlags) -> Self {
+    pub(super) fn parse(endpoint: &str, settings: &Settings) -> Self {
         if let Some(path) = endpoint.strip_prefix(UNIX_SCHEME) {
             let path = path.strip_prefix("//").unwrap_or(path);
             return Self { secure: false, authority: format!("{UNIX_SCHEME}{path}") };
         }
         let has_tls_files =
-            [&global.cacert, &global.cert, &global.key].iter().any(|file| !file.is_empty());
+            [&settings.cacert, &settings.cert, &settings.key].iter().any(|file| !file.is_empty());
         let (secure, authority) = match endpoint.split_once("://") {
             Some((scheme, authority)) => (scheme == "https", authority),
-            None => (!global.insecure_transport || has_tls_files, endpoint),
+            None => (!settings.insecure_transport || has_tls_files, endpoint),
         };
         let host = if authority.starts_with(':') { "localhost" } else { "" };
         Self { secure, authority: format!("{host}{}", authority.trim_end_matches('/')) }
@@ -75,48 +75,50 @@ impl Dialer {
     ///
     /// # Errors
     /// Fails if only one of the certificate and key is set, or if a file is invalid.
-    pub(super) fn new(global: &GlobalFlags) -> Result<Self, Error> {
-        let server_name = Some(global.discovery_srv.clone()).filter(|domain| !domain.is_empty());
-        Ok(Self { connector: Arc::new(connector(global, ALPN_PROTOCOLS)?), server_name })
+    pub(super) fn new(settings: &Settings) -> Result<Self, Error> {
+        let server_name = Some(settings.discovery_srv.clone()).filter(|domain| !domain.is_empty());
+        Ok(Self { connector: Arc::new(connector(settings, ALPN_PROTOCOLS)?), server_name })
     }
 }
 
 /// Returns an HTTP/1.1 client for `endpoint`.
-pub(crate) fn http_client(endpoint: &str, global: &GlobalFlags) -> anyhow::Result<RecoveryClient> {
-    let address = Address::parse(endpoint, global);
+pub(in crate::operations) fn http_client(
+    endpoint: &str,
+    settings: &Settings,
+) -> Result<RecoveryClient, Error> {
+    let address = Address::parse(endpoint, settings);
     let tls =
-        address.secure.then(|| connector(global, &[b"http/1.1"]).map(Arc::new)).transpose()?;
-    Ok(RecoveryClient::new(address.uri().parse()?, tls))
+        address.secure.then(|| connector(settings, &[b"http/1.1"]).map(Arc::new)).transpose()?;
+    let url =
+        address.uri().parse().map_err(|error: UrlError| Error::usage(display_chain(&error)))?;
+    Ok(RecoveryClient::new(url, tls))
 }
 
 /// Builds a connector from the TLS flags.
 ///
 /// # Errors
 /// Fails if only one of the certificate and key is set, or if a file is invalid.
-fn connector(
-    global: &GlobalFlags,
-    protocols: &'static [&'static [u8]],
-) -> Result<Connector, Error> {
-    if global.cert.is_empty() != global.key.is_empty() {
+fn connector(settings: &Settings, protocols: &'static [&'static [u8]]) -> Result<Connector, Error> {
+    if settings.cert.is_empty() != settings.key.is_empty() {
         return Err(Error::usage(format!(
             "KeyFile and CertFile must both be present[key: {}, cert: {}]",
-            global.key, global.cert
+            settings.key, settings.cert
         )));
     }
-    let trust = if global.insecure_skip_tls_verify {
+    let trust = if settings.insecure_skip_tls_verify {
         Trust::Insecure
-    } else if global.cacert.is_empty() {
+    } else if settings.cacert.is_empty() {
         Trust::System
     } else {
-        Trust::File(PathBuf::from(&global.cacert))
+        Trust::File(PathBuf::from(&settings.cacert))
     };
-    let settings = Settings {
-        cert_file: PathBuf::from(&global.cert),
-        key_file: PathBuf::from(&global.key),
+    let files = tls::Settings {
+        cert_file: PathBuf::from(&settings.cert),
+        key_file: PathBuf::from(&settings.key),
         protocols,
-        ..Settings::default()
+        ..tls::Settings::default()
     };
-    Connector::new(settings, trust).map_err(|error| Error::usage(error.display_chain()))
+    Connector::new(files, trust).map_err(|error| Error::usage(error.display_chain()))
 }
 
 impl Service<Uri> for Dialer {
@@ -141,7 +143,7 @@ impl Service<Uri> for Dialer {
 
 #[cfg(test)]
 mod tests {
-    use std::{fs, path::Path};
+    use std::{fs, path::Path, time::Duration};
 
     use tokio::{io::AsyncWriteExt as _, net::TcpListener};
     use tripod_net::tls::{Acceptor, CertificateAuthority, Subject};
@@ -164,15 +166,31 @@ mod tests {
         }
     }
 
-    fn global<'a>(args: impl IntoIterator<Item = &'a str>) -> GlobalFlags {
-        let args: Vec<_> = args.into_iter().map(std::ffi::OsString::from).collect();
-        GlobalFlags::parse(&args, []).unwrap()
+    fn defaults() -> Settings {
+        Settings {
+            endpoints: Vec::new(),
+            dial_timeout: Duration::ZERO,
+            command_timeout: Duration::ZERO,
+            keepalive_time: Duration::ZERO,
+            keepalive_timeout: Duration::ZERO,
+            user: String::new(),
+            password: String::new(),
+            auth_jwt_token: String::new(),
+            cacert: String::new(),
+            cert: String::new(),
+            key: String::new(),
+            insecure_transport: true,
+            insecure_skip_tls_verify: false,
+            discovery_srv: String::new(),
+            durability: String::new(),
+            on_warning: |_| {},
+        }
     }
 
     /// Source: etcdctl 3.5.1, observed.
     #[test]
     fn defaults_scheme_and_host() {
-        let (plain, secure): (&[&str], &[&str]) = (&[], &["--insecure-transport=false"]);
+        let (plain, secure) = (&defaults(), &Settings { insecure_transport: false, ..defaults() });
         let cases = [
             (plain, "127.0.0.1:2379", "http://127.0.0.1:2379"),
             (plain, ":2379", "http://localhost:2379"),
@@ -180,13 +198,12 @@ mod tests {
             (plain, "https://:2379/", "https://localhost:2379"),
             (secure, ":2379", "https://localhost:2379"),
             (secure, "http://a:1", "http://a:1"),
-            (&["--cacert=ca"], "[::1]:1", "https://[::1]:1"),
+            (&Settings { cacert: "ca".to_owned(), ..defaults() }, "[::1]:1", "https://[::1]:1"),
             (secure, "unix:///run/member.sock", "unix:/run/member.sock"),
             (plain, "unix:member.sock", "unix:member.sock"),
         ];
-        for (flags, endpoint, want) in cases {
-            let global = global(flags.iter().copied());
-            assert_eq!(Address::parse(endpoint, &global).uri(), want, "{flags:?} {endpoint}");
+        for (settings, endpoint, want) in cases {
+            assert_eq!(Address::parse(endpoint, settings).uri(), want, "{endpoint}");
         }
     }
 
@@ -195,8 +212,12 @@ mod tests {
         let issued = ca.issue(&subject(name, hosts)).unwrap();
         let (cert_file, key_file) = (dir.join(name), dir.join(format!("{name}-key")));
         issued.write(&cert_file, &key_file).unwrap();
-        let settings =
-            Settings { cert_file, key_file, protocols: ALPN_PROTOCOLS, ..Settings::default() };
+        let settings = tls::Settings {
+            cert_file,
+            key_file,
+            protocols: ALPN_PROTOCOLS,
+            ..tls::Settings::default()
+        };
         let acceptor = Acceptor::new(settings).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
@@ -245,15 +266,14 @@ mod tests {
         // domain.
         let discovered =
             vec![(for_domain, true), (wrong_name, false), (good, false), (cleartext, false)];
-        for (flags, endpoints) in
-            [(vec![], explicit), (vec!["--discovery-srv=example.test"], discovered)]
-        {
-            let args = ["--cacert", &ca].into_iter().chain(flags.iter().copied());
-            let mut dialer = Dialer::new(&global(args)).unwrap();
+        for (domain, endpoints) in [("", explicit), ("example.test", discovered)] {
+            let settings =
+                Settings { cacert: ca.clone(), discovery_srv: domain.to_owned(), ..defaults() };
+            let mut dialer = Dialer::new(&settings).unwrap();
             for (port, want) in endpoints {
                 let uri: Uri = format!("https://127.0.0.1:{port}").parse().unwrap();
                 let dialed = dialer.call(uri).await;
-                assert_eq!(dialed.is_ok(), want, "{flags:?} {port}: {:?}", dialed.err());
+                assert_eq!(dialed.is_ok(), want, "{domain} {port}: {:?}", dialed.err());
             }
         }
     }

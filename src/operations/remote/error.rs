@@ -6,6 +6,8 @@
 use tonic::{Code, Status};
 use tripod_storage::Rejected;
 
+use crate::operations::display_chain;
+
 /// Starts the message of an error from etcd's server, as opposed to gRPC or the transport.
 const SERVER_PREFIX: &str = "etcdserver: ";
 /// Go's text for an expired timeout, which scripts match.
@@ -13,7 +15,7 @@ const TIMEOUT_MESSAGE: &str = "context deadline exceeded";
 
 /// The failures that callers tell apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ErrorKind {
+pub enum ErrorKind {
     /// A flag, or the answer to a prompt, is invalid.
     Usage,
     /// The list of endpoints is empty.
@@ -45,34 +47,35 @@ pub(crate) enum ErrorKind {
 /// A failed request, or settings that no request can be made with.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-pub(crate) struct Error {
-    pub(crate) kind: ErrorKind,
+pub struct Error {
+    pub kind: ErrorKind,
     /// The text that etcd's client shows for this failure. For display only.
-    pub(crate) message: String,
+    pub message: String,
 }
 
 impl Error {
-    pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self { kind, message: message.into() }
     }
 
-    pub(super) fn usage(message: impl Into<String>) -> Self {
+    /// Returns the error for an invalid setting.
+    pub fn usage(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Usage, message)
     }
 
     /// Returns the error for an expired timeout.
-    pub(crate) fn timeout() -> Self {
+    pub fn timeout() -> Self {
         Self::new(ErrorKind::Timeout, TIMEOUT_MESSAGE)
     }
 
     /// Returns the error for a failed connection. OS errors use Go's wording, because scripts match
     /// on it.
     pub(super) fn connection(error: &(dyn std::error::Error + 'static)) -> Self {
-        let causes = || std::iter::successors(Some(error), |error| error.source());
+        let mut causes = std::iter::successors(Some(error), |error| error.source());
         let os_error =
-            causes().find_map(|cause| cause.downcast_ref::<std::io::Error>()?.raw_os_error());
+            causes.find_map(|cause| cause.downcast_ref::<std::io::Error>()?.raw_os_error());
         let message = match os_error {
-            None => causes().map(ToString::to_string).collect::<Vec<_>>().join(": "),
+            None => display_chain(error),
             Some(code) => {
                 let text = std::io::Error::from_raw_os_error(code).to_string();
                 let text = text.split(" (os error").next().unwrap_or_default();
@@ -84,7 +87,7 @@ impl Error {
 
     /// Returns whether the member cannot serve or the connection failed, so that another endpoint
     /// may succeed.
-    pub(crate) fn is_unavailable(&self) -> bool {
+    pub fn is_unavailable(&self) -> bool {
         matches!(self.kind, ErrorKind::Unavailable | ErrorKind::NoLeader)
     }
 
@@ -119,7 +122,7 @@ impl From<Status> for Error {
 /// Looks up a message among the errors that Tripod's own server sends, whose texts are etcd's.
 fn known_kind(message: &str) -> Option<ErrorKind> {
     let known = [
-        (tripod::service::Error::NoLeader.to_string(), ErrorKind::NoLeader),
+        (crate::service::Error::NoLeader.to_string(), ErrorKind::NoLeader),
         (Rejected::Compacted { compact_revision: 0 }.to_string(), ErrorKind::Compacted),
         (Rejected::ResponseTooLarge.to_string(), ErrorKind::ResponseTooLarge),
         (Rejected::PermissionDenied.to_string(), ErrorKind::PermissionDenied),

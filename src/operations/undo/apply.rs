@@ -1,104 +1,142 @@
 //! Applies a previewed undo in two passes: the first checks every key, the second writes.
 
-use anyhow::{Context as _, ensure};
-use tripod::undo::{Batch, Decision, Effect, Options, Step, Verdict, Write};
-use tripod_bench::Progress;
+use std::io;
+
 use tripod_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
     compare::{CompareResult, CompareTarget, TargetUnion},
     request_op::Request,
 };
-use tripod_storage::{KeyValue, Revision};
+use tripod_storage::KeyValue;
 
 use super::{
-    Context,
+    Batch, Decision, Effect, Options, Step, Verdict, Versions, Write,
+    comparison::Comparison,
     cursor::{Cursor, to_pair},
-    report::Report,
+    error::{Error, Result},
+    token::Token,
 };
-use crate::{output::note, remote::client::Retry};
+use crate::operations::remote::client::Retry;
 
-/// Keys changed since the preview, and nothing was written.
-const EXIT_CONFLICT: u8 = 3;
-/// Some keys may have been written.
-const EXIT_INCOMPLETE: u8 = 4;
 /// What to do if the revision of the check is compacted during the run.
 const RERUN: &str = "preview again";
 
-/// One run of `tripod undo --apply`.
-pub(super) struct Run<'a> {
-    pub(super) context: &'a Context,
-    /// The revision of the preview.
-    pub(super) preview: Revision,
-    pub(super) options: Options,
-    pub(super) skip_conflicts: bool,
-    pub(super) ops_max: usize,
+/// The run that applies a preview.
+pub struct Apply<'a> {
+    pub comparison: &'a Comparison,
+    /// The token of the preview, which must have had the same comparison and options.
+    pub token: Token,
+    pub options: Options,
+    /// Whether to write the other keys if some have changed since the preview.
+    pub skip_conflicts: bool,
+    /// Maximum number of operations in a transaction.
+    pub ops_max: usize,
 }
 
-impl Run<'_> {
-    /// Returns the exit code. An error means that nothing was written.
-    pub(super) async fn execute(&self, mut report: Report) -> anyhow::Result<u8> {
-        let total = self.check(&mut report).await?;
-        let conflicts = report.count("conflict");
-        let (mut code, mut written) = (0, 0);
-        if conflicts > 0 && !self.skip_conflicts {
-            code = EXIT_CONFLICT;
-            let alternative = if self.context.is_kubernetes() {
-                ""
-            } else {
-                ", or add --skip-conflicts to leave them as they are"
-            };
-            note!(
-                "Error: {conflicts} keys changed since the preview, so nothing was written; \
-                 preview again{alternative}"
-            );
-        } else if total > 0
-            && let Err(error) = self.write(total, &mut written).await
-        {
-            code = EXIT_INCOMPLETE;
-            note!(
-                "Error: stopped after {written} of {total} keys: {error:#}; run the same command \
-                 again to continue"
-            );
+/// A step of an [`Apply`].
+#[derive(Debug)]
+pub enum Progress<'a> {
+    /// A pass begins, over `total` keys or an unknown number if that is 0.
+    PassStarted {
+        total: u64,
+    },
+    /// The first pass has found so many keys to write. Repeated every 1024 of them.
+    Checked {
+        ready: u64,
+    },
+    /// The plan leaves this key.
+    Left(&'a Versions, &'a Decision),
+    /// A key is in its earlier state already.
+    Done,
+    /// This key is not written, because the key `changed` has changed since the preview.
+    Conflict {
+        versions: &'a Versions,
+        changed: &'a [u8],
+    },
+    /// The second pass has committed a transaction.
+    Written {
+        written: u64,
+        total: u64,
+    },
+    PassEnded,
+}
+
+/// How an [`Apply`] has ended, once all keys were checked.
+#[derive(Debug)]
+pub enum Outcome {
+    Complete {
+        written: u64,
+    },
+    /// So many keys have changed since the preview, so nothing was written.
+    Conflicts(u64),
+    /// More than `written` keys may have been written. The same run continues it.
+    Incomplete {
+        written: u64,
+        total: u64,
+        error: Error,
+    },
+}
+
+type OnProgress<'a> = dyn FnMut(Progress<'_>) -> io::Result<()> + 'a;
+
+impl Apply<'_> {
+    /// Checks all keys, and then writes them. An error means that nothing was written.
+    pub async fn run(
+        &self,
+        mut on_progress: impl FnMut(Progress<'_>) -> io::Result<()>,
+    ) -> Result<Outcome> {
+        if self.token != Token::new(self.comparison, self.token.revision, self.options)? {
+            return Err(Error::OtherPreview(self.token.to_string()));
         }
-        report.add("written", written);
-        let counts = ["written", "done", "conflict", "skip"];
-        // A closed pipe must not turn into the exit code for "nothing written".
-        let _ = report.summarize(&counts, (self.context.then, self.preview), None);
-        Ok(code)
+        let (total, conflicts) = self.check(&mut on_progress).await?;
+        if conflicts > 0 && !self.skip_conflicts {
+            return Ok(Outcome::Conflicts(conflicts));
+        }
+        let mut written = 0;
+        if total > 0
+            && let Err(error) = self.write(total, &mut written, &mut on_progress).await
+        {
+            return Ok(Outcome::Incomplete { written, total, error });
+        }
+        Ok(Outcome::Complete { written })
     }
 
     fn current(&self) -> Cursor<'_> {
-        let Context { client, prefix, now, .. } = self.context;
+        let Comparison { client, prefix, now, .. } = self.comparison;
         Cursor::cluster(client, prefix, *now, RERUN)
     }
 
-    /// Reports the keys that will not be written. Returns the number of the others.
-    async fn check(&self, report: &mut Report) -> anyhow::Result<u64> {
-        let mut plan = self.context.plan(self.preview, self.options).await?;
-        let (mut current, mut ready, mut progress) = (self.current(), 0, Progress::new(0));
+    /// Reports the keys that will not be written. Returns the number of the others, and of conflicts.
+    async fn check(&self, on_progress: &mut OnProgress<'_>) -> Result<(u64, u64)> {
+        let mut plan = self.comparison.plan(self.token.revision, self.options).await?;
+        let (mut current, mut ready, mut conflicts) = (self.current(), 0, 0);
+        on_progress(Progress::PassStarted { total: 0 })?;
         while let Some((versions, decision)) = plan.next().await? {
             let Decision::Undo(step) = &decision else {
-                report.decision(&versions, &decision)?;
+                on_progress(Progress::Left(&versions, &decision))?;
                 continue;
             };
             match self.judge(step, &mut current).await? {
                 Verdict::Ready => ready += 1,
-                Verdict::Done => report.add("done", 1),
-                Verdict::Conflict(key) => report.conflict(&versions, &key)?,
+                Verdict::Done => on_progress(Progress::Done)?,
+                Verdict::Conflict(key) => {
+                    conflicts += 1;
+                    on_progress(Progress::Conflict { versions: &versions, changed: &key })?;
+                }
             }
             if ready % 1024 == 0 {
-                progress.set(ready, ready, || "keys checked".to_owned());
+                on_progress(Progress::Checked { ready })?;
             }
         }
-        progress.finish();
-        Ok(ready)
+        on_progress(Progress::PassEnded)?;
+        Ok((ready, conflicts))
     }
 
-    async fn judge(&self, step: &Step, current: &mut Cursor<'_>) -> anyhow::Result<Verdict> {
+    async fn judge(&self, step: &Step, current: &mut Cursor<'_>) -> Result<Verdict> {
         let mut pairs = Vec::new();
         for write in &step.writes {
             // Objects are not planned in key order.
-            let is_ordered = !self.context.is_kubernetes();
+            let is_ordered = !self.comparison.is_kubernetes();
             pairs.push(if is_ordered {
                 current.take(&write.key).await?
             } else {
@@ -108,35 +146,39 @@ impl Run<'_> {
         Ok(step.check(&pairs))
     }
 
-    async fn get(&self, write: &Write) -> anyhow::Result<Option<KeyValue>> {
-        let (key, revision) = (write.key.clone(), self.context.now);
+    async fn get(&self, write: &Write) -> Result<Option<KeyValue>> {
+        let (key, revision) = (write.key.clone(), self.comparison.now);
         let request = RangeRequest { key, revision, ..RangeRequest::default() };
-        let response = self.context.client.call(Retry::Allowed, &request).await;
-        let mut response = response.context("cannot check a key")?;
+        let response = self.comparison.client.call(Retry::Allowed, &request).await;
+        let mut response = response.map_err(Error::ReadKey)?;
         Ok(response.kvs.pop().map(to_pair))
     }
 
-    async fn write(&self, total: u64, written: &mut u64) -> anyhow::Result<()> {
-        let mut plan = self.context.plan(self.preview, self.options).await?;
+    async fn write(
+        &self,
+        total: u64,
+        written: &mut u64,
+        on_progress: &mut OnProgress<'_>,
+    ) -> Result<()> {
+        let mut plan = self.comparison.plan(self.token.revision, self.options).await?;
         let (mut current, mut batch) = (self.current(), Batch::default());
-        let mut progress = Progress::new(total);
+        on_progress(Progress::PassStarted { total })?;
         while let Some((_, decision)) = plan.next().await? {
             if let Decision::Undo(step) = decision
                 && self.judge(&step, &mut current).await? == Verdict::Ready
                 && let Some(full) = batch.push(step, self.ops_max)
             {
                 *written += self.commit(full).await?;
-                progress.set(*written, total, || "keys written".to_owned());
+                on_progress(Progress::Written { written: *written, total })?;
             }
         }
         *written += self.commit(batch).await?;
-        progress.finish();
-        ensure!(*written == total, "a lease ended during the run");
-        Ok(())
+        on_progress(Progress::PassEnded)?;
+        if *written == total { Ok(()) } else { Err(Error::LeaseEnded) }
     }
 
     /// Returns the number of steps.
-    async fn commit(&self, batch: Batch) -> anyhow::Result<u64> {
+    async fn commit(&self, batch: Batch) -> Result<u64> {
         let mut txn = TxnRequest::default();
         for Write { key, mod_revision, effect } in batch.writes {
             txn.compare.push(Compare {
@@ -157,8 +199,8 @@ impl Run<'_> {
             };
             txn.success.push(RequestOp { request: Some(request) });
         }
-        let response = self.context.client.call(Retry::Never, &txn).await?;
-        ensure!(response.succeeded, "a key changed during the run");
-        Ok(batch.steps)
+        let response =
+            self.comparison.client.call(Retry::Never, &txn).await.map_err(Error::Write)?;
+        if response.succeeded { Ok(batch.steps) } else { Err(Error::KeyChanged) }
     }
 }

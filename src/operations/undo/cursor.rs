@@ -2,15 +2,20 @@
 
 use std::{collections::VecDeque, fs::File, path::Path};
 
-use anyhow::{Context as _, bail};
 use bytes::Bytes;
-use tripod::{service::prefix_end, undo::Versions};
 use tripod_proto::{etcdserverpb::RangeRequest, mvccpb};
 use tripod_storage::{KeyValue, Revision, bbolt::Reader, etcd::read_pairs};
 
-use crate::remote::{
-    client::{Client, Retry},
-    error::ErrorKind,
+use super::{
+    Versions,
+    error::{Error, Result},
+};
+use crate::{
+    operations::remote::{
+        client::{Client, Retry},
+        error::ErrorKind,
+    },
+    service::prefix_end,
 };
 
 /// A range request is limited in keys, so the limit adapts to the largest pair of the last page.
@@ -66,13 +71,13 @@ impl<'a> Cursor<'a> {
         Self::new(Origin::Cluster { client, revision, advice, limit: PAGE_KEYS_FIRST }, prefix)
     }
 
-    pub(super) fn file(path: &Path, prefix: &Bytes) -> anyhow::Result<Self> {
-        let file = File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
+    pub(super) fn file(path: &Path, prefix: &Bytes) -> Result<Self> {
+        let file = File::open(path).map_err(|error| Error::OpenBackup(path.to_owned(), error))?;
         Ok(Self::new(Origin::File(Reader::open(file)?), prefix))
     }
 
     /// Returns the next key without consuming it.
-    async fn peek(&mut self) -> anyhow::Result<Option<Bytes>> {
+    async fn peek(&mut self) -> Result<Option<Bytes>> {
         while self.page.is_empty() {
             let Some(start) = self.next.clone() else { break };
             Box::pin(self.read_page(start)).await?;
@@ -81,7 +86,7 @@ impl<'a> Cursor<'a> {
     }
 
     /// Skips to `key` and returns its pair. Keys must be asked for in ascending order.
-    pub(super) async fn take(&mut self, key: &Bytes) -> anyhow::Result<Option<KeyValue>> {
+    pub(super) async fn take(&mut self, key: &Bytes) -> Result<Option<KeyValue>> {
         while self.peek().await?.is_some_and(|next| next < *key) {
             self.page.pop_front();
         }
@@ -89,7 +94,7 @@ impl<'a> Cursor<'a> {
         Ok(if is_present { self.page.pop_front() } else { None })
     }
 
-    async fn read_page(&mut self, start: Bytes) -> anyhow::Result<()> {
+    async fn read_page(&mut self, start: Bytes) -> Result<()> {
         self.page = VecDeque::new();
         let (client, revision, advice, limit) = match &mut self.origin {
             Origin::Cluster { client, revision, advice, limit } => {
@@ -104,13 +109,13 @@ impl<'a> Cursor<'a> {
         let request = RangeRequest {
             key: start,
             range_end: self.end.clone(),
-            limit: i64::try_from(*limit)?,
+            limit: i64::try_from(*limit).unwrap_or(i64::MAX),
             revision,
             ..RangeRequest::default()
         };
         let response = match client.call(Retry::Allowed, &request).await {
             Err(error) if error.kind == ErrorKind::Compacted => {
-                bail!("revision {revision} has been compacted; {advice}")
+                return Err(Error::Compacted { revision, advice });
             }
             Err(error) if error.kind == ErrorKind::ResponseTooLarge && *limit > 1 => {
                 *limit = limit.div_ceil(8);
@@ -118,7 +123,7 @@ impl<'a> Cursor<'a> {
             }
             response => response,
         };
-        let response = response.with_context(|| format!("cannot read revision {revision}"))?;
+        let response = response.map_err(|error| Error::ReadRevision(revision, error))?;
         let largest = response.kvs.iter().map(|pair| pair.key.len() + pair.value.len()).max();
         let fitting = PAGE_BYTES_TARGET / largest.unwrap_or(0).max(1);
         *limit = fitting.min(*limit * 4).clamp(1, PAGE_KEYS_MAX);
@@ -130,7 +135,7 @@ impl<'a> Cursor<'a> {
 }
 
 /// The keys of two states, side by side.
-pub(super) struct Merge<'a> {
+pub struct Merge<'a> {
     then: Cursor<'a>,
     now: Cursor<'a>,
 }
@@ -141,7 +146,7 @@ impl<'a> Merge<'a> {
     }
 
     /// Returns the next key that either state has.
-    pub(super) async fn next(&mut self) -> anyhow::Result<Option<Versions>> {
+    pub async fn next(&mut self) -> Result<Option<Versions>> {
         let keys = [self.then.peek().await?, self.now.peek().await?];
         let Some(key) = keys.into_iter().flatten().min() else { return Ok(None) };
         let (then, now) = (self.then.take(&key).await?, self.now.take(&key).await?);

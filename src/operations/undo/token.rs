@@ -2,34 +2,32 @@
 
 use std::{fmt, fs::File, io, os::unix::fs::FileExt as _, path::Path, str::FromStr};
 
-use anyhow::Context as _;
 use sha2::{Digest as _, Sha256};
-use tripod::undo::Options;
 use tripod_storage::Revision;
 
-use super::Context;
+use super::{Options, comparison::Comparison, error::Error};
 
 /// Written as `REVISION-DIGEST`. It guards against mistakes, and is not a secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Token {
+pub struct Token {
     /// The revision of the preview.
-    pub(super) revision: Revision,
+    pub revision: Revision,
     /// Covers everything that the plan is computed from.
     digest: u32,
 }
 
 impl Token {
     /// Returns the token of the preview at `revision`. Fails if the backup cannot be read.
-    pub(super) fn new(
-        context: &Context,
+    pub fn new(
+        comparison: &Comparison,
         revision: Revision,
         options: Options,
-    ) -> anyhow::Result<Self> {
-        let Context { cluster_id, prefix, namespace, backup, then, .. } = context;
+    ) -> Result<Self, Error> {
+        let Comparison { cluster_id, prefix, namespace, backup, then, .. } = comparison;
         let Options { keep_added, detach_leases, old_encryption_keys } = options;
         let flags = [keep_added, detach_leases, old_encryption_keys].map(u8::from);
         let checksum = backup.as_ref().map(|backup| read_checksum(&backup.path)).transpose();
-        let checksum = checksum.context("cannot read the checksum of the backup")?;
+        let checksum = checksum.map_err(Error::ReadChecksum)?;
         let (revision_bytes, then_bytes) = (revision.to_be_bytes(), then.to_be_bytes());
         let fields: [&[u8]; 7] = [
             cluster_id.as_bytes(),

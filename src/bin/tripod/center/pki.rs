@@ -8,10 +8,9 @@ use tripod::centers::deploy::{
     pki::{SERVER_CERT_FILE, SERVER_KEY_FILE},
     rendered::Machine,
 };
+use tripod::operations::certificates::authority::{is_due, is_issued_by, parse_leaf};
 use tripod_common::text;
 use tripod_net::tls::{BACKDATE_S, CertKeyPair, CertificateAuthority, Subject, read_cert_info};
-
-use crate::certs::authority::{is_due, is_issued_by, parse_leaf};
 
 /// Returns the user's CA bundle.
 pub(super) fn trusted(manifest: &Manifest) -> anyhow::Result<String> {

@@ -21,15 +21,16 @@ use tripod::{
         rendered::{self, CA_FILE, CERT_FILE, KEY_FILE, MANIFEST_FILE},
     },
     config::ClusterState,
+    operations::{
+        certificates::authority::{Authority, CA_KEY_FILE, is_due, parse_leaf},
+        restore::INCOMPLETE_FILE,
+    },
 };
 use tripod_common::{fs::replace_file, text::shell_quote};
 use tripod_net::tls::{CertKeyPair, CertificateAuthority, Subject};
 
 use super::pki;
-use crate::certs::authority::{Authority, CA_KEY_FILE, is_due, parse_leaf};
 
-/// Exists while `backup restore` has replaced the data of only some members.
-pub(crate) const INCOMPLETE_FILE: &str = "restore.incomplete";
 /// Environment variables for clients, one per line.
 pub(super) const ENV_FILE: &str = "env";
 /// The subdirectory, role and common name of each client certificate. Once authentication is
@@ -85,7 +86,7 @@ pub(super) fn write_files(
     create_private_dir(dir)?;
     let ca = manifest
         .tls
-        .then(|| load_or_create_ca(manifest, dir)?.also_trusting(trusted))
+        .then(|| anyhow::Ok(load_or_create_ca(manifest, dir)?.also_trusting(trusted)?))
         .transpose()?;
     let lifetime_s = manifest.certificate_lifetime.seconds;
     let write_keys = |dir: &Path| {
@@ -307,7 +308,7 @@ fn load_or_create_ca(manifest: &Manifest, root: &Path) -> anyhow::Result<Authori
         ..Subject::default()
     })?;
     ca.key_pair().write(&cert, &key)?;
-    Authority::load(&dir)
+    Ok(Authority::load(&dir)?)
 }
 
 /// Writes a certificate and the trusted CAs to `dir`. An existing certificate is reused if it

@@ -32,9 +32,9 @@ pub(super) async fn run(
 ) -> Result<(), Exit> {
     let endpoints = endpoints(session, global, args.cluster).await?;
     match args.command {
-        EndpointCommand::Status(_) => status(session, global, &endpoints).await,
-        EndpointCommand::Health(_) => health(session, global, &endpoints).await,
-        EndpointCommand::Hashkv { rev, .. } => hashes(session, global, &endpoints, rev).await,
+        EndpointCommand::Status(_) => status(session, &endpoints).await,
+        EndpointCommand::Health(_) => health(session, &endpoints).await,
+        EndpointCommand::Hashkv { rev, .. } => hashes(session, &endpoints, rev).await,
     }
 }
 
@@ -55,11 +55,11 @@ async fn endpoints(
     Ok(members.members.into_iter().flat_map(|member| member.client_ur_ls).collect())
 }
 
-async fn status(session: &Session, global: &GlobalFlags, endpoints: &[String]) -> Result<(), Exit> {
+async fn status(session: &Session, endpoints: &[String]) -> Result<(), Exit> {
     let mut list = Vec::new();
     let mut failed = false;
     for endpoint in endpoints {
-        let client = session.client.for_endpoint(global, endpoint)?;
+        let client = session.client.for_endpoint(endpoint)?;
         let response = client.call(Retry::Allowed, &StatusRequest {}).await;
         match response {
             Ok(status) => list.push(EndpointStatus { endpoint: endpoint.clone(), status }),
@@ -73,16 +73,11 @@ async fn status(session: &Session, global: &GlobalFlags, endpoints: &[String]) -
     if failed { Err(Exit::silent(FAILED)) } else { Ok(()) }
 }
 
-async fn hashes(
-    session: &Session,
-    global: &GlobalFlags,
-    endpoints: &[String],
-    revision: i64,
-) -> Result<(), Exit> {
+async fn hashes(session: &Session, endpoints: &[String], revision: i64) -> Result<(), Exit> {
     let mut list = Vec::new();
     let mut last_error = None;
     for endpoint in endpoints {
-        let client = session.client.for_endpoint(global, endpoint)?;
+        let client = session.client.for_endpoint(endpoint)?;
         let response = client.call(Retry::Allowed, &HashKvRequest { revision }).await;
         match response {
             Ok(hash) => list.push(EndpointHash { endpoint: endpoint.clone(), hash }),
@@ -96,9 +91,9 @@ async fn hashes(
     last_error.map_or(Ok(()), Err)
 }
 
-async fn health(session: &Session, global: &GlobalFlags, endpoints: &[String]) -> Result<(), Exit> {
+async fn health(session: &Session, endpoints: &[String]) -> Result<(), Exit> {
     let checks = endpoints.iter().map(async |endpoint| {
-        let client = session.client.for_endpoint(global, endpoint)?;
+        let client = session.client.for_endpoint(endpoint)?;
         let started = Instant::now();
         let error = check_health(&client).await.err().unwrap_or_default();
         Ok(EndpointHealth { endpoint: endpoint.clone(), latency: started.elapsed(), error })
@@ -191,7 +186,7 @@ pub(super) async fn defrag(
     }
     let mut failed = false;
     for endpoint in endpoints(session, global, args.cluster).await? {
-        let client = session.client.for_endpoint(global, &endpoint)?;
+        let client = session.client.for_endpoint(&endpoint)?;
         let response = client.call(Retry::Never, &DefragmentRequest {}).await;
         match response {
             Ok(_) => {

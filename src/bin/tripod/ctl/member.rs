@@ -27,11 +27,7 @@ const RETAIN_FAILURES_MAX: u32 = 5;
 const RETAIN_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Runs a `member` subcommand.
-pub(super) async fn run(
-    session: &Session,
-    global: &GlobalFlags,
-    command: MemberCommand,
-) -> Result<(), Exit> {
+pub(super) async fn run(session: &Session, command: MemberCommand) -> Result<(), Exit> {
     match command {
         MemberCommand::Add { name, peer_urls, learner } => {
             add(session, &name, &peer_urls, learner).await
@@ -39,7 +35,7 @@ pub(super) async fn run(
         MemberCommand::Remove(args) => remove(session, &args).await,
         MemberCommand::Retain { peer_urls, before_restarts } => {
             if before_restarts {
-                check_restarts(session, global, &peer_urls).await?;
+                check_restarts(session, &peer_urls).await?;
             }
             retain(session, &peer_urls).await
         }
@@ -116,17 +112,15 @@ async fn remove(session: &Session, args: &Positional) -> Result<(), Exit> {
 
 /// Fails if the voters at `urls` would lose their quorum in a rollout that waits for each of them in turn,
 /// from the last to the first, and ignores the others.
-async fn check_restarts(session: &Session, global: &GlobalFlags, urls: &str) -> Result<(), Exit> {
+async fn check_restarts(session: &Session, urls: &str) -> Result<(), Exit> {
     let members = list(&session.client, true).await?.members;
     let voter = |url| {
         members.iter().find(|it| !it.is_learner && it.peer_ur_ls.iter().any(|own| own == url))
     };
     let voters: Vec<&Member> = urls.split(',').filter_map(voter).collect();
     let if_down = async |member: &&Member| {
-        let client = member
-            .client_ur_ls
-            .first()
-            .and_then(|url| session.client.for_endpoint(global, url).ok());
+        let client =
+            member.client_ur_ls.first().and_then(|url| session.client.for_endpoint(url).ok());
         let is_up = OptionFuture::from(client.as_ref().map(|it| list(it, true)))
             .await
             .is_some_and(|it| it.is_ok());
@@ -200,7 +194,7 @@ pub(super) async fn move_leader(
     };
     let to = go::parse_uint(text, 16).map_err(|error| Exit::bad_args(error.to_string()))?;
     for endpoint in &global.endpoints {
-        let client = session.client.for_endpoint(global, endpoint)?;
+        let client = session.client.for_endpoint(endpoint)?;
         let status = client.call(Retry::Allowed, &StatusRequest {}).await?;
         let from = status.header.map(|header| header.member_id).unwrap_or_default();
         if from != status.leader {

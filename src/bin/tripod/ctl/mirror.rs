@@ -88,7 +88,7 @@ pub(super) async fn run(
     };
     let mirror = Mirror {
         source: &session.client,
-        target: Client::new(&target_flags)?,
+        target: target_flags.client()?,
         prefix,
         target_prefix,
         ops_max: usize::try_from(args.max_txn_ops).unwrap_or(usize::MAX).max(1),

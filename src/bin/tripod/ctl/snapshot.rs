@@ -64,7 +64,7 @@ pub(super) async fn save(
         match fetched.as_ref().err().and_then(|refusal| as_owner(global, endpoint, refusal)) {
             Some(global) => {
                 note!("using the development cluster's certificate {}", global.cert);
-                fetch(&Client::new(&global)?, &temp_path).await
+                fetch(&global.client()?, &temp_path).await
             }
             None => fetched,
         }

@@ -6,9 +6,9 @@ use std::{
 };
 
 use clap::{Arg, ArgAction, Args, Command, CommandFactory as _, Parser, builder::ValueParser};
-use tripod::config::duration;
+use tripod::{config::duration, operations::remote::Settings};
 
-use super::{error::Error, password};
+use super::{client::Client, error::Error, password};
 use crate::output::note;
 
 /// Prefix of the environment variables that set global flags.
@@ -99,6 +99,34 @@ impl GlobalFlags {
         env: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Self, clap::Error> {
         parse_with_globals("tripod", args, env).map(|parsed: OnlyGlobalFlags| parsed.global)
+    }
+
+    /// Returns the settings of a client that prints its warnings.
+    pub(crate) fn settings(&self) -> Settings {
+        let flags = self.clone();
+        Settings {
+            endpoints: flags.endpoints,
+            dial_timeout: flags.dial_timeout,
+            command_timeout: flags.command_timeout,
+            keepalive_time: flags.keepalive_time,
+            keepalive_timeout: flags.keepalive_timeout,
+            user: flags.user,
+            password: flags.password,
+            auth_jwt_token: flags.auth_jwt_token,
+            cacert: flags.cacert,
+            cert: flags.cert,
+            key: flags.key,
+            insecure_transport: flags.insecure_transport,
+            insecure_skip_tls_verify: flags.insecure_skip_tls_verify,
+            discovery_srv: flags.discovery_srv,
+            durability: flags.durability,
+            on_warning: |reason| note!("warning: {reason}"),
+        }
+    }
+
+    /// Returns a client that connects lazily.
+    pub(crate) fn client(&self) -> Result<Client, Error> {
+        Client::new(&self.settings())
     }
 
     /// Trims whitespace around endpoints and drops empty entries.

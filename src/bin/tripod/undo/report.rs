@@ -3,13 +3,13 @@
 use std::{
     collections::BTreeMap,
     ffi::{OsStr, OsString},
-    io::{BufWriter, Stdout, Write as _, stdout},
+    io::{self, BufWriter, Stdout, Write as _, stdout},
     os::unix::ffi::OsStrExt as _,
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
-use tripod::undo::{Change, Decision, Versions};
+use tripod::operations::undo::{Change, Decision, Versions};
 use tripod_storage::Revision;
 
 use crate::{ctl::go, output::shell_quote};
@@ -33,7 +33,7 @@ impl Report {
         *self.counts.entry(label).or_default() += count;
     }
 
-    pub(super) fn count(&self, label: &str) -> u64 {
+    fn count(&self, label: &str) -> u64 {
         self.counts.get(label).copied().unwrap_or_default()
     }
 
@@ -43,7 +43,7 @@ impl Report {
     }
 
     /// Prints what has happened to a key, if anything.
-    pub(super) fn change(&mut self, versions: &Versions) -> anyhow::Result<()> {
+    pub(super) fn change(&mut self, versions: &Versions) -> io::Result<()> {
         match versions.change() {
             None => Ok(()),
             Some(Change::Added) => self.line("added", versions, None),
@@ -52,11 +52,7 @@ impl Report {
         }
     }
 
-    pub(super) fn decision(
-        &mut self,
-        versions: &Versions,
-        decision: &Decision,
-    ) -> anyhow::Result<()> {
+    pub(super) fn decision(&mut self, versions: &Versions, decision: &Decision) -> io::Result<()> {
         match (decision, versions.change()) {
             (Decision::Managed, _) => {
                 self.add("managed", 1);
@@ -70,7 +66,7 @@ impl Report {
     }
 
     /// Prints that a key is not undone because `changed` has changed.
-    pub(super) fn conflict(&mut self, versions: &Versions, changed: &[u8]) -> anyhow::Result<()> {
+    pub(super) fn conflict(&mut self, versions: &Versions, changed: &[u8]) -> io::Result<()> {
         let subject = if versions.key == changed { "it".to_owned() } else { display(changed) };
         self.line("conflict", versions, Some(&format!("{subject} changed since the preview")))
     }
@@ -80,7 +76,7 @@ impl Report {
         label: &'static str,
         versions: &Versions,
         reason: Option<&str>,
-    ) -> anyhow::Result<()> {
+    ) -> io::Result<()> {
         self.add(label, 1);
         let is_shown = self.has_values && (self.has_secrets || !versions.is_secret());
         let states = [("then", &versions.then), ("now", &versions.now)];
@@ -100,7 +96,7 @@ impl Report {
                     set_bytes(&mut line[name], "value", &pair.value);
                 }
             }
-            return Ok(writeln!(self.out, "{line}")?);
+            return writeln!(self.out, "{line}");
         }
         let reason = reason.map(|reason| format!("  ({reason})")).unwrap_or_default();
         writeln!(self.out, "{label:8} {}{reason}", display(&versions.key))?;
@@ -117,7 +113,7 @@ impl Report {
         labels: &[&'static str],
         (then, now): (Revision, Revision),
         command: Option<String>,
-    ) -> anyhow::Result<()> {
+    ) -> io::Result<()> {
         let managed = self.count("managed");
         if self.is_json {
             let mut line = json!({ "type": "summary", "thenRevision": then, "revision": now });
@@ -128,7 +124,7 @@ impl Report {
                 line["command"] = command.into();
             }
             writeln!(self.out, "{line}")?;
-            return Ok(self.out.flush()?);
+            return self.out.flush();
         }
         let counts = labels.iter().map(|label| format!("{label} {}", self.count(label)));
         let counts = counts.collect::<Vec<_>>().join(", ");
@@ -139,7 +135,7 @@ impl Report {
         if let Some(command) = command {
             writeln!(self.out, "Nothing was written. To apply this, run:\n\n  {command}")?;
         }
-        Ok(self.out.flush()?)
+        self.out.flush()
     }
 }
 
