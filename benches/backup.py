@@ -13,13 +13,16 @@ import base64
 import http.client
 import json
 import os
-import socket
+import pathlib
 import statistics
 import subprocess
 import sys
 import tempfile
 import threading
 import time
+
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "tests/support"))
+import harness  # noqa: E402
 
 MEMBERS = 3
 # The default of --backup-bytes-per-second. A backup to a directory processes its size three times.
@@ -43,23 +46,12 @@ def connect(port):
     return http.client.HTTPConnection("127.0.0.1", port, timeout=30)
 
 
-def free_ports(count):
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [listener.getsockname()[1] for listener in sockets]
-    for listener in sockets:
-        listener.close()
-    return ports
-
-
 def start(args, work, ports, interval):
     urls = [f"http://127.0.0.1:{port}" for port in ports]
-    cluster = ",".join(f"m{index}={urls[MEMBERS + index]}" for index in range(MEMBERS))
-    for index in range(MEMBERS):
-        client, peer = urls[index], urls[MEMBERS + index]
+    peers = {f"m{index}": urls[MEMBERS + index] for index in range(MEMBERS)}
+    for name, client in zip(peers, urls):
         yield subprocess.Popen([
-            args.tripod, "serve", f"--name=m{index}", f"--data-dir={work}/m{index}", "--log-level=error",
-            f"--listen-client-urls={client}", f"--advertise-client-urls={client}", f"--listen-peer-urls={peer}",
-            f"--initial-advertise-peer-urls={peer}", f"--initial-cluster={cluster}",
+            args.tripod, "serve", *harness.member_flags(name, f"{work}/{name}", client, peers), "--log-level=error",
             f"--backup-target={work}/backups", f"--backup-interval={interval}s", "--backup-keep=2", *args.flags,
         ])
 
@@ -144,7 +136,7 @@ def main():
     interval = args.interval or 2 + round(2 * 3 * size_mib / BACKUP_MIB_PER_SECOND)
     os.makedirs(args.dir, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=args.dir) as work:
-        ports, members = free_ports(2 * MEMBERS), []
+        ports, members = [harness.port() for _ in range(2 * MEMBERS)], []
         try:
             members.extend(start(args, work, ports, interval))
             connection = connect(find_leader(ports[:MEMBERS]))

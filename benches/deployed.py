@@ -23,6 +23,9 @@ import time
 import deployed_report
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
+sys.path.insert(0, str(ROOT / "tests/support"))
+import harness  # noqa: E402
+
 # The voters of examples/three-center/city.yaml. Its learners are left out: etcd 3.5 allows only one by default.
 MEMBERS = {"p1": "10.81.1.1", "p2": "10.81.1.2", "d1": "10.81.2.1", "d2": "10.81.2.2", "r1": "10.81.3.1"}
 PRIMARY_SITE = ["p1", "p2", "d1", "d2"]
@@ -64,27 +67,8 @@ def run(*command):
 
 
 def wait_for(condition, what, interval_s=0.1):
-    deadline, error = time.monotonic() + WAIT_TIMEOUT_S, "none"
-    while time.monotonic() < deadline:
-        try:
-            if result := condition():
-                return result
-        except (OSError, http.client.HTTPException) as raised:
-            error = raised
-        time.sleep(interval_s)
-    raise Failure(f"timed out waiting for {what}; last error: {error}")
-
-
-@contextlib.contextmanager
-def process(command, log, cwd=None):
-    """Runs a command until the end of the block."""
-    with open(log, "w") as output:
-        child = subprocess.Popen([str(word) for word in command], stdout=output, stderr=output, cwd=cwd)
-    try:
-        yield child
-    finally:
-        child.kill()
-        child.wait()
+    tolerate = (OSError, http.client.HTTPException)
+    return harness.wait(condition, f"for {what}", seconds=WAIT_TIMEOUT_S, pause=interval_s, tolerate=tolerate, failure=Failure)
 
 
 def cpu_s(pids):
@@ -152,14 +136,14 @@ def start(server, work, args):
     with contextlib.ExitStack() as stack:
         # The members die with this process.
         stack.callback(reap_orphans)
-        up = stack.enter_context(process([args.tripod, "center", "up", manifest, "--dir", rendered], log))
+        up = stack.enter_context(harness.running([args.tripod, "center", "up", manifest, "--dir", rendered], log))
         wait_for(lambda: up.poll() is not None or "All members are ready" in log.read_text(), "Tripod to start")
         if up.poll() is not None:
             raise Failure(f"tripod center up failed: {log.read_text()}")
         if server == "etcd":
             for site in ("primary", "distant"):
                 run(args.tripod, "center", "fail", site, "--fault", "pause", "--dir", rendered)
-            members = [process(etcd_command(args.etcd, name), rendered / name / "etcd.log", rendered / name) for name in MEMBERS]
+            members = [harness.running(etcd_command(args.etcd, name), rendered / name / "etcd.log", cwd=rendered / name) for name in MEMBERS]
             cluster = Cluster(rendered, ETCD_PORT, [stack.enter_context(member).pid for member in members], up.pid)
         else:
             pids = [int(pid) for pid in run("pgrep", "--parent", up.pid).split()]
@@ -195,10 +179,8 @@ def etcd_command(etcd, name):
     tls = ["cert-file=member.pem", "key-file=member-key.pem", "trusted-ca-file=ca.pem", "client-cert-auth"]
     return [
         *("ip", "netns", "exec", f"tripod-bench-{name}", etcd),
-        *(f"--name={name}", "--data-dir=etcd", "--log-level=error"),
-        *(f"--listen-client-urls={client_url}", f"--advertise-client-urls={client_url}"),
-        *(f"--listen-peer-urls={peer_urls[name]}", f"--initial-advertise-peer-urls={peer_urls[name]}"),
-        "--initial-cluster=" + ",".join(f"{member}={url}" for member, url in peer_urls.items()),
+        *harness.member_flags(name, "etcd", client_url, peer_urls),
+        "--log-level=error",
         *(f"--{prefix}{flag}" for prefix in ("", "peer-") for flag in tls),
     ]
 

@@ -16,13 +16,16 @@ import json
 import os
 import pathlib
 import random
-import socket
 import subprocess
+import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 REPOSITORY = pathlib.Path(__file__).resolve().parents[1]
+sys.path.insert(0, str(REPOSITORY / "tests/support"))
+import harness  # noqa: E402
+
 PUTS_PER_TXN = 2000
 LEASE = 7
 
@@ -50,16 +53,14 @@ def call(connection, path, body):
 @contextlib.contextmanager
 def member(server):
     """Runs a member and yields its client port."""
-    with socket.create_server(("127.0.0.1", 0)) as first, socket.create_server(("127.0.0.1", 0)) as second:
-        port, peer_port = first.getsockname()[1], second.getsockname()[1]
+    port, peer_port = harness.port(), harness.port()
     client, peer = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{peer_port}"
     parent = REPOSITORY / "target/bench-data"
     parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=parent) as data:
         process = subprocess.Popen(
-            [server, *([] if server.name == "etcd" else ["serve"]), "--name=a", f"--data-dir={data}/a"]
-            + [f"--listen-client-urls={client}", f"--advertise-client-urls={client}", f"--listen-peer-urls={peer}"]
-            + [f"--initial-advertise-peer-urls={peer}", f"--initial-cluster=a={peer}"]
+            [server, *([] if server.name == "etcd" else ["serve"])]
+            + harness.member_flags("a", f"{data}/a", client, {"a": peer})
             + [f"--max-txn-ops={PUTS_PER_TXN}", "--log-level=error"],
             env=os.environ | {"ETCD_MAX_DELETE_KEYS": "0"},
         )

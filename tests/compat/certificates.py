@@ -17,7 +17,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent / "migration"))
-from lab import ETCD, Process, port, until, workspace
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
+from harness import member_flags, port
+from lab import ETCD, Process, until, workspace
 
 TRIPOD = Path(sys.argv[1]).resolve()
 ETCD = Path(sys.argv[2]).resolve() if sys.argv[2:] else ETCD
@@ -126,8 +128,7 @@ class Server:
         self.port, peer = port(), f"http://127.0.0.1:{port()}"
         self.url = f"https://127.0.0.1:{self.port}"
         self.process = Process(
-            "server", *command, f"--data-dir=data{self.port}", f"--listen-client-urls={self.url}", f"--advertise-client-urls={self.url}",
-            f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}", f"--initial-cluster=default={peer}",
+            "server", *command, *member_flags("default", f"data{self.port}", self.url, {"default": peer}),
             "--heartbeat-interval=20", "--election-timeout=100", f"--cert-file={certificate}", f"--key-file={key}", *flags)
         is_ready = lambda: "serving client traffic" in self.process.log() or "ready to serve" in self.process.log()
         until("the server is ready or has failed", lambda: self.process.child.poll() is not None or is_ready())

@@ -6,12 +6,15 @@ import http.client
 import json
 import pathlib
 import ssl
+import sys
 import tempfile
-import time
 import urllib.parse
 
 import websocket
 import yaml
+
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "support"))
+import harness  # noqa: E402
 
 TYPES = {
     "apply": "application/apply-patch+yaml",
@@ -24,11 +27,7 @@ WAIT_S = 60
 
 def wait_for(what, probe):
     """Returns the first true result of `probe`."""
-    deadline = time.monotonic() + WAIT_S
-    while not (result := probe()):
-        assert time.monotonic() < deadline, f"timed out waiting for {what}"
-        time.sleep(0.1)
-    return result
+    return harness.wait(probe, f"for {what}", seconds=WAIT_S, pause=0.1, late_try=True)
 
 
 class Server:

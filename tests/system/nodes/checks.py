@@ -424,7 +424,7 @@ def member_failure(lab):
     """Nodes and pods keep working after the leader fails, even if an agent configured with only that member
     restarts."""
     lab.members["m1"].kill()
-    lab.machines["lan"].run("pkill", "-9", "-f", "--", "--name m1 ")
+    lab.machines["lan"].run("pkill", "-9", "-f", "--", "--name=m1 ")
     lab.agents["a"].kill()
     lab.machines["a"].run("pkill", "-9", "-f", "tripod node")
     lab.start_agent("a")
@@ -452,7 +452,7 @@ def center_failure(lab):
     lab.machines["lan"].sh("ip link set dev to-a down")
     lab.machines["b"].kill()
     lab.members["m3"].kill()
-    lab.machines["lan"].run("pkill", "-9", "-f", "--", "--name m3 ")
+    lab.machines["lan"].run("pkill", "-9", "-f", "--", "--name=m3 ")
     lab.kubectl("wait", "--for=condition=Ready=Unknown", "node/a", "node/b", "--timeout=70s")
     lab.machines["lan"].sh("ip link set dev to-a up")
     wait_for(lambda: len(statuses_on("a")) == 3 and all(status["ready"] for status in statuses_on("a").values()), "pods on the remaining node", 40)

@@ -19,7 +19,9 @@ import subprocess
 import sys
 import tarfile
 import tempfile
-import time
+
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "support"))
+import harness  # noqa: E402
 
 # A minimal init process that reaps orphans.
 INIT_SCRIPT = "while :; do sleep 3600 & wait $!; done"
@@ -89,10 +91,9 @@ class Machine:
     def start(self, log, *args):
         """Starts a background process and appends its output to a log file."""
         path = self.dir / f"{log}.log"
-        out = open(path, "ab")
         if not log.startswith("registry") and path not in self.logs:
             self.logs.append(path)
-        return subprocess.Popen(self.command(*args), stdin=subprocess.DEVNULL, stdout=out, stderr=out, start_new_session=True)
+        return harness.start_detached(self.command(*args), path, "ab")
 
     def kill(self):
         # The cgroups of containers belong to the host, and would outlive the machine.
@@ -123,18 +124,10 @@ def paused(process):
 
 def wait_for(ready, description, seconds=60):
     """Polls `ready` until it returns a truthy value, and returns that value."""
-    started, last = time.monotonic(), None
-    while (waited := time.monotonic() - started) < seconds:
-        try:
-            value = ready()
-            if value:
-                return value
-            last = value
-        except (OSError, RuntimeError, subprocess.SubprocessError) as error:
-            last = error
-        # A poll with kubectl takes 0.1 CPU seconds, so a long wait would keep a core busy.
-        time.sleep(min(0.05 + waited / 4, seconds / 20, 1.5))
-    raise TimeoutError(f"timed out after {seconds} s waiting for {description}: {last}")
+    # A poll with kubectl takes 0.1 CPU seconds, so a long wait would keep a core busy.
+    pause = lambda waited: min(0.05 + waited / 4, seconds / 20, 1.5)
+    tolerate = (OSError, RuntimeError, subprocess.SubprocessError)
+    return harness.wait(ready, f"for {description}", seconds=seconds, pause=pause, tolerate=tolerate, failure=TimeoutError)
 
 
 class Lab:
@@ -193,15 +186,14 @@ class Lab:
 
     def start_member(self, name):
         ip = self.member_ips[name]
-        cluster = ",".join(f"{member}=http://{address}:2380" for member, address in self.member_ips.items())
+        peers = {member: f"http://{address}:2380" for member, address in self.member_ips.items()}
         keys = self.dir / "encryption.keys"
         if not keys.exists():
             subprocess.run([self.tripod, "encryption", "generate-key", keys], check=True, capture_output=True)
         self.members[name] = self.machines["lan"].start(
-            name, self.tripod, "serve", "--encryption-key-file", keys, "--pod-security-level=privileged", "--name", name, "--data-dir", self.dir / f"{name}.etcd",
-            "--listen-client-urls", f"http://{ip}:2379", "--advertise-client-urls", f"http://{ip}:2379",
-            "--listen-peer-urls", f"http://{ip}:2380", "--initial-advertise-peer-urls", f"http://{ip}:2380",
-            "--initial-cluster", cluster, "--orchestrator-listen", f"{ip}:6443", "--center", CENTERS.get(name, "north"),
+            name, self.tripod, "serve", "--encryption-key-file", keys, "--pod-security-level=privileged",
+            *harness.member_flags(name, self.dir / f"{name}.etcd", f"http://{ip}:2379", peers),
+            "--orchestrator-listen", f"{ip}:6443", "--center", CENTERS.get(name, "north"),
             *flags_for(self.member_flags, name))
 
     def _token(self):

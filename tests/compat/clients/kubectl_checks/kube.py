@@ -7,8 +7,11 @@ import os
 import pathlib
 import ssl
 import subprocess
-import time
+import sys
 import urllib.parse
+
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[3] / "support"))
+import harness  # noqa: E402
 
 # Timeout for commands and for the cluster to converge.
 TIMEOUT_SECONDS = 60
@@ -62,13 +65,7 @@ class Kube:
 
     def wait_until(self, description, condition, timeout=TIMEOUT_SECONDS):
         """Polls `condition` until it returns a truthy value, and returns that value."""
-        deadline = time.monotonic() + timeout
-        while True:
-            value = condition()
-            if value:
-                return value
-            assert time.monotonic() < deadline, f"timed out after {timeout} s waiting for {description}"
-            time.sleep(0.5)
+        return harness.wait(condition, f"for {description}", seconds=timeout, pause=0.5, late_try=True)
 
     @functools.cached_property
     def _endpoint(self):
