@@ -6,6 +6,7 @@ pub mod descriptors;
 pub mod error;
 pub mod gateway;
 pub mod grpc;
+pub(crate) mod http;
 pub mod json;
 mod kv;
 pub mod v2;

@@ -22,29 +22,26 @@ use crate::{
     Config, Error, LeaderState,
     apply::{
         flusher::{FlushSettings, Flusher},
+        retention,
         snapshot::SnapshotDir,
         state_machine::StateStore,
     },
     fatal::Fatal,
     heartbeats,
     lifecycle::{Bootstrap, Job, Raft, StopMode},
-    log::{
-        log_store::{DurableIndex, LogStore},
-        retention,
-    },
+    log::log_store::{DurableIndex, LogStore},
     members::{self, Members},
     peer::{
-        addresses::Addresses, link::Dialer, network::Network, probe, server::PeerServer,
-        transport::PeerTransport, unstable,
+        addresses::Addresses, link::Dialer, network::Network, probe, server::PeerServer, unstable,
     },
-    request::{
-        proposer::Proposer,
-        queue::Queues,
-        reads::Reads,
+    queue::{
+        Queues,
         route::{Route, Routes},
         shared_state::SharedState,
         sole_voter::SoleVoter,
     },
+    request::{proposer::Proposer, reads::Reads},
+    transport::PeerTransport,
     types::{Membership, NodeId},
     versions::Versions,
 };

@@ -9,16 +9,14 @@ use tripod_storage::{
 
 use crate::{
     apply::snapshot,
-    peer::{
-        info::ClusterInfo,
-        transport::Lane,
-        wire::{
-            self, AppendRequest, CallReply, ForwardReply, HELLO_BYTES, Hello, ReadIndexReply,
-            Status, WELCOME_BYTES, Welcome, encode_append, encode_frame, kind,
-        },
-    },
+    peer::info::ClusterInfo,
+    transport::Lane,
     types::{Batch, Entry, Payload, SnapshotMeta, TypeConfig, Vote, log_id},
     versions::VersionRange,
+    wire::{
+        self, AppendRequest, CallReply, ForwardReply, HELLO_BYTES, Hello, ReadIndexReply, Status,
+        WELCOME_BYTES, Welcome, encode_append, encode_frame, kind,
+    },
 };
 
 /// Returns valid handshakes, bodies and frames of every kind. Bodies are also included unframed,

@@ -7,7 +7,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::{
     lifecycle::Raft,
-    request::route::{Route, Routes},
+    queue::route::{Route, Routes},
 };
 
 /// Runs until the member stops.

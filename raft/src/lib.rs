@@ -7,17 +7,19 @@
 //! | module | contents |
 //! |---|---|
 //! | `types` | openraft's type configuration, and batches |
-//! | `log` | openraft's log storage; promotion and restore of a stopped member's log |
-//! | `apply` | openraft's state machine, the flusher, snapshots and repair |
-//! | `request` | request queues, proposals, reads and response delivery |
-//! | `peer` | the peer protocol: framing, client, server, replication and probes |
+//! | `log` | openraft's log storage, and the log of a restored member |
+//! | `wire`, `transport` | the peer protocol's frames, and its streams |
+//! | `queue` | request queues and response delivery |
+//! | `apply` | openraft's state machine, the flusher, snapshots, and promotion of a stopped member |
+//! | `peer` | both sides of the peer protocol: replication and probes |
+//! | `request` | proposals and reads |
+//! | `repair` | replacing damaged data from a peer |
 //! | `members` | membership changes |
 //! | `versions` | format version negotiation and the version file |
 //! | `heartbeats` | leader heartbeat timer |
 //! | `platform` | operating system abstraction |
 //! | `lifecycle`, `consensus`, `node` | startup and shutdown; the consensus thread and its handle |
 //! | `counters`, `metrics` | counters and histograms |
-//! | `idle` | releases the memory of idle threads |
 
 mod apply;
 pub mod config;
@@ -35,16 +37,20 @@ mod metrics;
 mod node;
 mod peer;
 mod platform;
+mod queue;
+mod repair;
 mod request;
 mod slow_log;
 mod status;
 #[cfg(test)]
 mod storage_suite;
 pub mod testing;
+mod transport;
 pub mod types;
 mod versions;
+mod wire;
 
-pub use apply::repair::{fetch_snapshot, log_owner, replace_log};
+pub use apply::stopped::{LogSummary, NewEpoch, StoppedLog};
 pub use config::Config;
 pub use error::{CallError, Error, MemberError, ProposeError, ReadError};
 pub use fatal::{Divergence, Failure, FatalHook};
@@ -53,17 +59,17 @@ pub use leadership::{LeaderState, Leadership};
 pub use lifecycle::Bootstrap;
 pub use log::log_store::ReplicationLag;
 pub use log::restored::{bootstrap_restored, bootstrap_restored_with_learners};
-pub use log::stopped::{LogSummary, NewEpoch, StoppedLog};
 pub use metrics::{Distribution, Histogram, MetricsSnapshot, PeerStats};
 pub use node::{RaftNode, SiteLoss, WeakRaftNode};
 pub use peer::info::{ClusterInfo, ClusterMember, JoinRequest};
 pub use peer::link_test::LinkTest;
 pub use peer::network::CallHandler;
-pub use peer::transport::{Lane, PeerCertificate, PeerIdentity, PeerStream, PeerTransport};
 pub use platform::{Platform, SystemPlatform};
-pub use request::responses::ProposeResponse;
-pub use request::submitter::Submitter;
+pub use queue::responses::ProposeResponse;
+pub use queue::submitter::Submitter;
+pub use repair::{fetch_snapshot, log_owner, replace_log};
 pub use slow_log::SlowLogLimiter;
 pub use status::{MemberStatus, Metrics, Status};
+pub use transport::{Lane, PeerCertificate, PeerIdentity, PeerStream, PeerTransport};
 pub use types::{LogPosition, NodeId, Peer};
 pub use versions::check_data_dir;

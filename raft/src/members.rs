@@ -36,7 +36,7 @@ use crate::{
     error::MemberError,
     lifecycle::Raft,
     log::log_store::LogStore,
-    request::{
+    queue::{
         route::{Route, Routes},
         shared_state::SharedState,
         sole_voter::SoleVoter,

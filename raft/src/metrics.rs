@@ -23,7 +23,8 @@ use tokio::{
 use tripod_storage::version::FormatVersion;
 
 use crate::{
-    peer::{breaks::Breaks, pre_vote::PreVotes, transport::PeerStream},
+    peer::{breaks::Breaks, pre_vote::PreVotes},
+    transport::PeerStream,
     types::NodeId,
     versions::VersionRange,
 };

@@ -30,8 +30,7 @@ pub use topology::SiteLoss;
 
 use crate::{
     Config, Error,
-    apply::flusher::Flusher,
-    apply::snapshot::SnapshotDir,
+    apply::{flusher::Flusher, snapshot::SnapshotDir},
     consensus::{self, Started},
     error::{MemberError, ProposeError, ReadError},
     fatal::{Fatal, FatalHook},
@@ -41,15 +40,15 @@ use crate::{
     peer::{
         network::{CallHandler, Network},
         server::PeerServer,
-        transport::{PeerIdentity, PeerStream, PeerTransport},
     },
-    request::{
+    queue::{
         responses::ProposeResponse,
         route::{Route, Routes},
         shared_state::SharedState,
         submitter::Submitter,
     },
     status::{MemberStatus, Metrics, Status},
+    transport::{PeerIdentity, PeerStream, PeerTransport},
     types::{NodeId, Peer, added_members, voters},
 };
 

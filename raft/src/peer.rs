@@ -1,4 +1,4 @@
-//! The peer protocol: framing, connections, admission, and both sides of each RPC.
+//! The peer protocol: connections, admission, and both sides of each RPC.
 
 pub(crate) mod addresses;
 pub(crate) mod append_stream;
@@ -11,6 +11,4 @@ pub(crate) mod network;
 pub(crate) mod pre_vote;
 pub(crate) mod probe;
 pub(crate) mod server;
-pub(crate) mod transport;
 pub(crate) mod unstable;
-pub(crate) mod wire;

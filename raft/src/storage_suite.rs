@@ -28,7 +28,7 @@ use crate::{
         landmarks::Landmarks,
         log_store::{DurableIndex, LogStore},
     },
-    request::{queue::Queues, shared_state::SharedState},
+    queue::{Queues, shared_state::SharedState},
     types::{Entry, Membership, Payload, Peer, TypeConfig, Vote, log_id},
 };
 

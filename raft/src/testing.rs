@@ -23,7 +23,7 @@ use tokio::{
 
 use crate::{
     node::RaftNode,
-    peer::transport::{Lane, PeerCertificate, PeerIdentity, PeerStream, PeerTransport},
+    transport::{Lane, PeerCertificate, PeerIdentity, PeerStream, PeerTransport},
     types::{NodeId, Peer},
 };
 

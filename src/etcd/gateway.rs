@@ -17,15 +17,10 @@
 //! [`Websocket::Open`]: tripod_net::transport::service::Websocket::Open
 
 mod access;
-pub(in crate::etcd) mod body;
-pub(super) mod context;
-pub(in crate::etcd) mod form;
 mod health;
 mod monitor;
 mod observe;
-pub(in crate::etcd) mod path;
 mod requests;
-pub(in crate::etcd) mod response;
 mod routes;
 pub(super) mod rpc;
 mod stream;
@@ -48,16 +43,20 @@ use tripod_net::transport::service::{CallContext, HttpBody, HttpHandler, Service
 
 #[cfg(feature = "kubernetes")]
 pub(crate) use self::access::is_browser;
+use self::routes::{Route, Routes};
 pub(crate) use self::{
     access::BrowserAccess,
     ui::{UI_DATA_PATH, serve as serve_ui},
 };
 pub use self::{health::HealthSource, monitor::MetricsHandler, observe::Observer};
-use self::{
-    path::Target,
-    routes::{Route, Routes},
+use super::{
+    http::{
+        body::BODY_TIMEOUT,
+        path::{self, Target},
+        response,
+    },
+    v2::{self, V2},
 };
-use super::v2::{self, V2};
 
 /// Allowance for non-payload bytes on top of the request size limit.
 /// Source: etcd's `grpcOverheadBytes`.
@@ -66,13 +65,6 @@ pub const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
 /// Maximum size of a JSON request as a multiple of the protobuf limit. Base64 needs 4/3; the rest
 /// allows for escapes, field names and whitespace.
 const JSON_EXPANSION: usize = 4;
-
-/// Timeout for receiving a request body, enough for the largest request at 0.5 Mbit/s.
-pub const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Maximum bytes of an oversized body to drain so that the client can read the response. Beyond
-/// this, the connection is closed.
-const DISCARD_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// A pending response. Each handler boxes its own future, so small ones stay small.
 type ResponseFuture = LocalBoxFuture<'static, Response<HttpBody>>;

@@ -37,9 +37,10 @@ use crate::{
     etcd::{
         error::http_status,
         gateway::{
-            Gateway, context, form, response,
+            Gateway,
             rpc::{malformed, with_deadline},
         },
+        http::{context, form, response},
     },
     service::prefix_end,
 };

@@ -28,7 +28,7 @@ use tripod_net::transport::service::{HttpBody, Unsent};
 use tripod_storage::v2::{Error, ErrorCode};
 
 use crate::{
-    etcd::gateway::form,
+    etcd::http::form,
     service::{Service, v2::V2Service},
 };
 

@@ -88,17 +88,6 @@ pub struct LastApplied {
     pub payload: Bytes,
 }
 
-/// An entry of the lease table.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LeaseInfo {
-    /// Lease ID.
-    pub id: LeaseId,
-    /// Granted time to live in seconds.
-    pub ttl_s: i64,
-    /// Remaining TTL in seconds at the last checkpoint, or `ttl_s` if there is none.
-    pub remaining_s: i64,
-}
-
 /// The attributes that a member publishes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberAttributes {

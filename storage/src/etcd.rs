@@ -23,16 +23,14 @@
 //!
 //! Source: files written by etcd 3.5.1, and field numbers from etcd's `.proto` files.
 
-mod auth;
 mod export;
 mod extension;
 mod import;
 mod pairs;
+mod plan;
 mod status;
-pub(crate) mod wire;
 
 pub use self::{
-    auth::{AuthTables, Permission, Role, User},
     export::{Backup, BackupMember, BackupMetadata, BackupWriter, Page, STORAGE_VERSION},
     extension::{Origin, read_origin},
     import::{
@@ -40,25 +38,10 @@ pub use self::{
         read_compact_revision,
     },
     pairs::read_pairs,
+    plan::{Batcher, RetainedKeys, check_snapshot, plan, read_bump},
     status::{FileStatus, file_status},
 };
-
-/// Bucket names, in sorted order.
-pub(crate) mod bucket {
-    pub(crate) const ALARM: &[u8] = b"alarm";
-    pub(crate) const AUTH: &[u8] = b"auth";
-    pub(crate) const AUTH_ROLES: &[u8] = b"authRoles";
-    pub(crate) const AUTH_USERS: &[u8] = b"authUsers";
-    pub(crate) const CLUSTER: &[u8] = b"cluster";
-    pub(crate) const KEY: &[u8] = b"key";
-    pub(crate) const LEASE: &[u8] = b"lease";
-    pub(crate) const MEMBERS: &[u8] = b"members";
-    pub(crate) const MEMBERS_REMOVED: &[u8] = b"members_removed";
-    pub(crate) const META: &[u8] = b"meta";
-    pub(crate) const TRIPOD: &[u8] = b"tripod";
-    pub(crate) const TRIPOD_QUOTAS: &[u8] = b"tripodQuotas";
-    pub(crate) const TRIPOD_V2: &[u8] = b"tripodV2";
-}
+pub use crate::etcd_wire::auth::{AuthTables, Permission, Role, User};
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -1,6 +1,6 @@
 //! All uncompacted changes, in revision order.
 //!
-//! Changes are encoded into a [`block`] as they are applied. A full block is sealed and stays in
+//! Changes are encoded into a [`Block`] as they are applied. A full block is sealed and stays in
 //! memory until a flush writes it to the engine as a single value.
 //!
 //! Invariants:
@@ -8,7 +8,6 @@
 //! - a stored block is never extended, and only compaction replaces or deletes it;
 //! - a change is readable from when it is pushed until compaction drops it.
 
-pub(crate) mod block;
 mod deletion_vector;
 mod outline;
 #[cfg(test)]
@@ -23,10 +22,10 @@ use std::{
 use bytes::Bytes;
 
 pub(crate) use self::{
-    block::{Block, Builder as BlockBuilder, ChangeRef},
     deletion_vector::{ALL_DEAD, DeletionVector},
     outline::Outline,
 };
+pub(crate) use crate::block::{Block, Builder as BlockBuilder, ChangeRef};
 use crate::{
     Error, KeyValue,
     engine::Engine,

@@ -20,9 +20,19 @@ pub(crate) use self::feed::LeaseFeed;
 pub use self::lessor::{CHECKPOINT_INTERVAL_MS, Checkpoint, EXPIRED_RETRY_MS, Lessor, Renewal};
 use crate::{
     Error, LeaseId,
-    apply::LeaseInfo,
     keys::{corrupt, decode_lease_key},
 };
+
+/// An entry of the lease table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeaseInfo {
+    /// Lease ID.
+    pub id: LeaseId,
+    /// Granted time to live in seconds.
+    pub ttl_s: i64,
+    /// Remaining TTL in seconds at the last checkpoint, or `ttl_s` if there is none.
+    pub remaining_s: i64,
+}
 
 #[derive(Debug, Default)]
 struct Lease {

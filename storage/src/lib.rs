@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`command`] | replicated commands, responses and events |
 //! | [`mvcc`] | the multi-version keyspace: index, ranges, transactions, compaction |
-//! | `history` | all changes in revision order, stored in blocks |
+//! | `history`, `block` | all changes in revision order, stored in blocks |
 //! | [`v2`] | the tree of the v2 keys API, with its own index, history and watchers |
 //! | [`lease`] | the replicated lease table and the leader's lessor |
 //! | [`auth`] | users, roles, permissions and authorization |
@@ -16,7 +16,7 @@
 //! | [`engine`] | atomic batches on disk (a log indexed by sled) or in memory |
 //! | [`snapshot`] | snapshot export and import in checksummed chunks |
 //! | [`bbolt`] | a reader and writer for etcd's file format |
-//! | [`etcd`] | export to and import from an etcd backend |
+//! | [`etcd`], `etcd_wire` | export to and import from an etcd backend, and its records |
 //! | [`migration`] | the steps that copy a running etcd |
 //! | [`version`] | format versions, and the commands that each one adds |
 //! | [`codec`], `keys` | value encoding and the layout of engine keys |
@@ -27,12 +27,14 @@
 pub mod apply;
 pub mod auth;
 pub mod bbolt;
+mod block;
 pub mod codec;
 pub mod command;
 pub mod disk;
 pub mod engine;
 pub mod error;
 pub mod etcd;
+mod etcd_wire;
 mod history;
 mod keys;
 pub mod lease;

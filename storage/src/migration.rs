@@ -12,15 +12,10 @@
 //!   continues the store instead of replacing it (see [`plan`]);
 //! - repeating a step does no harm.
 
-mod plan;
-#[cfg(test)]
-mod tests;
-
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub use self::plan::{Batcher, RetainedKeys, check_snapshot, plan, read_bump};
-use crate::{KeyValue, LeaseId, Revision, codec, etcd::AuthTables};
+use crate::{KeyValue, LeaseId, Revision, codec, etcd_wire::auth::AuthTables};
 
 /// Maximum size of an encoded [`Step`], and so of one revision of the source.
 pub const STEP_BYTES_MAX: usize = 256 << 20;

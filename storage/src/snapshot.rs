@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::import::{mark_complete, mark_incomplete};
 pub use self::{export::Export, fuzz::fuzz_chunks, import::Importer};
 use crate::{
-    Error, Revision, apply::LastApplied, etcd::wire::put_change, history::ChangeRef, keys::corrupt,
+    Error, Revision, apply::LastApplied, etcd_wire::put_change, history::ChangeRef, keys::corrupt,
     types::Rev,
 };
 

@@ -29,12 +29,9 @@ use tripod_storage::{
 };
 
 use crate::{
-    apply::{
-        applied::AppliedState,
-        transfers::{Transfer, Transfers},
-    },
+    apply::transfers::{Transfer, Transfers},
     config::Config,
-    log::landmarks::Landmarks,
+    log::{applied::AppliedState, landmarks::Landmarks},
     platform::{open_disk, run_blocking},
     types::{NodeId, SnapshotMeta, Vote},
 };

@@ -30,13 +30,16 @@ use tripod_storage::{
 
 use crate::{
     apply::{
-        applied::{AppliedState, MalformedLastApplied},
         flusher::Flusher,
         snapshot::{ExportError, Outgoing, Received, SnapshotDir},
     },
     fatal::Failure,
-    log::{landmarks::Landmarks, log_store::LogStore},
-    request::{responses::Delivery, shared_state::SharedState},
+    log::{
+        applied::{AppliedState, MalformedLastApplied},
+        landmarks::Landmarks,
+        log_store::LogStore,
+    },
+    queue::{responses::Delivery, shared_state::SharedState},
     slow_log::SlowLogLimiter,
     types::{Entry, LogId, MalformedBatch, Payload, SnapshotMeta, StoredMembership, TypeConfig},
 };

@@ -3,7 +3,9 @@
 use tripod_storage::apply::LastApplied;
 
 use crate::{
-    Config, Error, apply::applied::AppliedState, lifecycle::Bootstrap, log::log_store::LogStore,
+    Config, Error,
+    lifecycle::Bootstrap,
+    log::{applied::AppliedState, log_store::LogStore},
 };
 
 /// Checks that the log, the applied state and the bootstrap mode are consistent. For
@@ -25,7 +27,7 @@ pub(super) fn check(
     }
     if applied.log_id.is_some() && log.is_pristine() {
         // A separate directory may only be a file system that is not mounted yet.
-        if config.wal_dir.is_none() || crate::apply::repair::has_log_aside(config)? {
+        if config.wal_dir.is_none() || crate::repair::has_log_aside(config)? {
             let dir = config.wal_dir();
             return Err(Error::LostLog(format!(
                 "the store has data but the log in {} is empty",

@@ -50,10 +50,9 @@ use self::{
     records::{Cache, LogRecords, log_id_record},
 };
 use crate::{
-    apply::applied::AppliedState,
     config::Config,
     fatal::Fatal,
-    log::record,
+    log::{applied::AppliedState, record},
     metrics::LogMetrics,
     platform::open_disk,
     types::{Entry, LogId, Membership, NodeId, Peer, TypeConfig, Vote, log_id},

@@ -12,9 +12,11 @@ use tripod_storage::apply::LastApplied;
 
 use crate::{
     Config, Error, NodeId, Peer,
-    apply::applied::AppliedState,
     fatal::Fatal,
-    log::log_store::{DurableIndex, LogStore},
+    log::{
+        applied::AppliedState,
+        log_store::{DurableIndex, LogStore},
+    },
     types::{Membership, log_id},
 };
 

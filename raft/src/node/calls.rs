@@ -11,14 +11,11 @@ use super::RaftNode;
 use crate::{
     error::{CallError, MemberError},
     members::Change,
-    peer::{
-        link::LinkError,
-        server::CALL_BYTES_MAX,
-        transport::Lane,
-        wire::{self, CallReply, kind},
-    },
-    request::route::{Route, until_leader_changes},
+    peer::{link::LinkError, server::CALL_BYTES_MAX},
+    queue::route::{Route, until_leader_changes},
+    transport::Lane,
     types::{NodeId, added_members},
+    wire::{self, CallReply, kind},
 };
 
 /// Delay before a leader call is retried.

@@ -23,11 +23,9 @@ use tripod_storage::codec;
 
 use crate::{
     metrics::PeerMetrics,
-    peer::{
-        link::{DISTANT_ROUND_TRIP, LinkError, Pipeline, malformed},
-        wire::{self, AppendReply, AppendRequest, transfer_time},
-    },
+    peer::link::{DISTANT_ROUND_TRIP, LinkError, Pipeline, malformed},
     types::{LogId, NodeId, Payload, TypeConfig, Vote},
+    wire::{self, AppendReply, AppendRequest, transfer_time},
 };
 
 /// Entries that arrive within this time share a request.

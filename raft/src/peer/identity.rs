@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use crate::peer::transport::PeerCertificate;
+use crate::transport::PeerCertificate;
 
 /// Maximum number of resolved addresses checked per host name.
 const ADDRESSES_MAX: usize = 16;

@@ -20,12 +20,10 @@ use tripod_storage::{
 };
 
 use crate::{
-    peer::{
-        transport::{Lane, PeerStream, PeerTransport},
-        wire::{self, FrameReader, HELLO_BYTES, Hello, Status, WELCOME_BYTES, Welcome, kind},
-    },
+    transport::{Lane, PeerStream, PeerTransport},
     types::NodeId,
     versions::VersionRange,
+    wire::{self, FrameReader, HELLO_BYTES, Hello, Status, WELCOME_BYTES, Welcome, kind},
 };
 
 /// Timeout for the whole request.

@@ -30,13 +30,11 @@ use crate::{
     counters::Counters,
     fatal::{Failure, Fatal},
     metrics::{MeteredStream, PeerMetrics},
-    peer::{
-        addresses::Addresses,
-        transport::{Lane, PeerStream, PeerTransport},
-        wire::{self, Frame, FrameReader, Hello, Malformed, Status, WELCOME_BYTES, Welcome},
-    },
+    peer::addresses::Addresses,
+    transport::{Lane, PeerStream, PeerTransport},
     types::{NodeId, TypeConfig},
     versions::Versions,
+    wire::{self, Frame, FrameReader, Hello, Malformed, Status, WELCOME_BYTES, Welcome},
 };
 
 /// From this round-trip time, it pays not to wait for one response before sending the next request.

@@ -16,12 +16,10 @@ use tripod_storage::codec;
 use crate::{
     counters::FailedLinkTest,
     lifecycle::Raft,
-    peer::{
-        network::{CallHandler, Network},
-        transport::Lane,
-        wire::{self, CallReply, Malformed, kind},
-    },
+    peer::network::{CallHandler, Network},
+    transport::Lane,
     types::{NodeId, voters},
+    wire::{self, CallReply, Malformed, kind},
 };
 
 /// The kind of the member call that runs the test for a [`Leader`].

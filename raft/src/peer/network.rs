@@ -29,10 +29,10 @@ use crate::{
         append_stream::{AppendResponses, AppendStream, Span, adopted_vote},
         info::ClusterInfo,
         link::{Dialer, ExclusiveLink, SharedLink, malformed},
-        transport::Lane,
-        wire::{self, AppendRequest, Candidacy, kind},
     },
+    transport::Lane,
     types::{NodeId, Peer, TypeConfig, Vote},
+    wire::{self, AppendRequest, Candidacy, kind},
 };
 
 /// Handles calls of one kind.

@@ -20,11 +20,11 @@ use crate::{
         link::{DISTANT_ROUND_TRIP, LinkError, SharedLink},
         link_test,
         network::Network,
-        transport::Lane,
-        wire::{self, kind},
     },
-    request::shared_state::SharedState,
+    queue::shared_state::SharedState,
+    transport::Lane,
     types::{Peer, voters},
+    wire::{self, kind},
 };
 
 /// Interval between probes, similar to etcd's.

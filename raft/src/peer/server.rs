@@ -38,20 +38,18 @@ use crate::{
     log::log_store::LogStore,
     members::Members,
     metrics::MeteredStream,
-    peer::{
-        network::{CallHandler, Network},
-        transport::{Lane, PeerIdentity, PeerStream},
-        wire::{
-            self, AppendReply, CallReply, ForwardReply, Frame, FrameBudget, FrameReader,
-            HELLO_BYTES, Hello, ReadIndexReply, Status, Welcome, kind, transfer_time,
-        },
-    },
-    request::{
+    peer::network::{CallHandler, Network},
+    queue::{
         responses::Dest,
         route::{Route, Routes},
         shared_state::SharedState,
     },
+    transport::{Lane, PeerIdentity, PeerStream},
     types::{Batch, NodeId, Vote},
+    wire::{
+        self, AppendReply, CallReply, ForwardReply, Frame, FrameBudget, FrameReader, HELLO_BYTES,
+        Hello, ReadIndexReply, Status, Welcome, kind, transfer_time,
+    },
 };
 
 /// Maximum number of inbound peer connections. Each member of a seven-member cluster needs about

@@ -42,18 +42,17 @@ use crate::{
     peer::{
         link::{LinkError, SharedLink},
         network::Network,
-        transport::Lane,
-        wire::{self, ForwardReply, kind},
     },
-    request::{
-        pacing::Pacing,
-        queue::{Chunk, Forwarded},
+    queue::{
+        Chunk, Forwarded,
         responses::Delivery,
         route::{Route, Routes, until_leader_changes},
         shared_state::SharedState,
-        spin::Spin,
     },
+    request::{pacing::Pacing, spin::Spin},
+    transport::Lane,
     types::{Batch, BatchId},
+    wire::{self, ForwardReply, kind},
 };
 
 /// Number of ticks after a stall during which incoming requests may be a stale backlog. Unlike a

@@ -16,18 +16,15 @@ use tripod_storage::codec;
 use crate::{
     error::ReadError,
     lifecycle::Raft,
-    peer::{
-        network::Network,
-        server::PeerServer,
-        transport::Lane,
-        wire::{self, ReadIndexReply, kind},
-    },
-    request::{
+    peer::{network::Network, server::PeerServer},
+    queue::{
         responses::{Delivery, Dest},
         route::{Route, Routes, until_leader_changes},
         shared_state::{SharedState, fail_reads},
     },
+    transport::Lane,
     types::NodeId,
+    wire::{self, ReadIndexReply, kind},
 };
 
 /// Delay before retrying a failed confirmation.

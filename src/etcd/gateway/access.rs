@@ -13,8 +13,10 @@ use hyper::{
 };
 use tripod_net::transport::service::{CallContext, HttpBody, HttpHandler};
 
-use super::response;
-use crate::config::{Config, Url};
+use crate::{
+    config::{Config, Url},
+    etcd::http::response,
+};
 
 /// The web pages and host names that a port accepts. By default, only its own pages.
 #[derive(Clone, Debug, Default)]

@@ -10,8 +10,11 @@ use hyper::{Method, Response, StatusCode, Uri};
 use tripod_net::transport::service::{HttpBody, Status};
 use tripod_proto::etcdserverpb::AlarmType;
 
-use super::{path::query_values, response, version::SERVER_VERSION};
-use crate::etcd::json::put_string;
+use super::version::SERVER_VERSION;
+use crate::etcd::{
+    http::{path::query_values, response},
+    json::put_string,
+};
 
 /// Member state needed by the health and version endpoints. The server implements it.
 pub trait HealthSource: 'static {

@@ -6,7 +6,8 @@ use futures::future::LocalBoxFuture;
 use hyper::{Request, Response, StatusCode};
 use tripod_net::transport::service::{CallContext, HttpBody, HttpHandler};
 
-use super::{HealthSource, Observer, health, observe, response};
+use super::{HealthSource, Observer, health, observe};
+use crate::etcd::http::response;
 
 /// Serves only metrics and health.
 #[derive(Clone)]

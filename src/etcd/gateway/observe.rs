@@ -10,8 +10,7 @@ use hyper::{
 };
 use tripod_net::transport::service::HttpBody;
 
-use super::response;
-use crate::metrics::CONTENT_TYPE;
+use crate::{etcd::http::response, metrics::CONTENT_TYPE};
 
 /// The data source of the metrics and debug endpoints. The server implements it.
 pub trait Observer: 'static {

@@ -6,16 +6,15 @@ use bytes::Bytes;
 use hyper::{Method, Request, Response, StatusCode};
 use tripod_net::transport::service::{CallContext, Code, HttpBody, Status, Websocket};
 
-use super::{
-    Gateway, ResponseFuture,
-    body::{self, BodyError},
-    context, ready_response,
-    requests::Requests,
-    response,
-    response::invalid,
-    routes::Route,
+use super::{Gateway, ResponseFuture, ready_response, requests::Requests, routes::Route};
+use crate::etcd::{
+    http::{
+        body::{self, BodyError},
+        context,
+        response::{self, invalid},
+    },
+    json::{JsonError, Schema},
 };
-use crate::etcd::json::{JsonError, Schema};
 
 /// JSON size from which the underlying response may hold a memory permit.
 const LARGE_RESPONSE_BYTES: usize = 2 << 20;

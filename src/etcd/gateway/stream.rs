@@ -27,10 +27,11 @@ use tripod_net::transport::{
     turns,
 };
 
-use super::{Gateway, body, requests::Requests, response, routes::Route};
+use super::{Gateway, requests::Requests, routes::Route};
 use crate::etcd::{
     error::{http_status, json_stream_body},
     gateway::rpc::{malformed, unknown_method, with_deadline},
+    http::{body, response},
     json::{MessageId, Schema},
 };
 

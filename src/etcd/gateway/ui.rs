@@ -5,7 +5,8 @@ use bytes::Bytes;
 use hyper::{Method, Request, Response, StatusCode, header, header::HeaderValue};
 use tripod_net::transport::service::{CallContext, HttpBody};
 
-use super::{Gateway, Observer, context, response};
+use super::{Gateway, Observer};
+use crate::etcd::http::{context, response};
 
 /// The path of the page's data.
 pub(crate) const UI_DATA_PATH: &str = "/ui/data";

@@ -3,7 +3,8 @@
 use hyper::{Method, Response, StatusCode};
 use tripod_net::transport::service::HttpBody;
 
-use super::{HealthSource, response};
+use super::HealthSource;
+use crate::etcd::http::response;
 
 /// The etcd release that this server is compatible with.
 pub(super) const SERVER_VERSION: &str = crate::version::ETCD;

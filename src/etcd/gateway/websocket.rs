@@ -9,8 +9,8 @@ use tripod_net::transport::{
     websocket::{self, Accepted},
 };
 
-use super::{
-    Gateway,
+use super::Gateway;
+use crate::etcd::http::{
     path::{self, Target},
     response,
 };

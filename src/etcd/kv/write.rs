@@ -11,7 +11,7 @@ use tripod_proto::{
 };
 
 use super::{Call, Gateway, KvError, KvResult, response, set_etag, set_header};
-use crate::etcd::gateway::{
+use crate::etcd::http::{
     body::{self, BodyError},
     context,
 };

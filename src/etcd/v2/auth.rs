@@ -5,7 +5,7 @@ use hyper::{Method, Response, StatusCode};
 use tripod_net::transport::service::HttpBody;
 
 use super::{Head, response, split_first};
-use crate::etcd::gateway::response::json;
+use crate::etcd::http::response::json;
 
 const ROOT: &str =
     "{\"role\":\"root\",\"permissions\":{\"kv\":{\"read\":[\"/*\"],\"write\":[\"/*\"]}}}";

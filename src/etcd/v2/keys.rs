@@ -9,7 +9,7 @@ use super::{
     request::{self, KeyRequest},
     response, wait,
 };
-use crate::etcd::gateway::{
+use crate::etcd::http::{
     body::{self, BodyError},
     context,
     form::{Form, is_form},

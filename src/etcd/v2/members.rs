@@ -9,7 +9,7 @@ use super::{Head, V2, response};
 use crate::{
     config::{UrlError, Urls},
     etcd::{
-        gateway::{
+        http::{
             body::{self, BodyError},
             response::{empty, json, plain},
         },

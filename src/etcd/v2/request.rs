@@ -4,7 +4,7 @@ use bytes::Bytes;
 use hyper::Method;
 use tripod_storage::v2::{Condition, Error, ErrorCode, Op, path};
 
-use crate::{etcd::gateway::form::Form, service::v2::V2Write};
+use crate::{etcd::http::form::Form, service::v2::V2Write};
 
 /// A parsed key request.
 #[derive(Debug)]

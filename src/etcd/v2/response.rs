@@ -12,7 +12,7 @@ use tripod_storage::v2::{Action, Error, ErrorCode, Event, NodeView};
 use super::time;
 use crate::{
     etcd::{
-        gateway::{
+        http::{
             context,
             path::escape,
             response::{self, json},

@@ -5,7 +5,7 @@ use tripod_net::transport::service::HttpBody;
 
 use super::{Head, V2, response, time};
 use crate::{
-    etcd::{gateway::response::json, json::put_string},
+    etcd::{http::response::json, json::put_string},
     service::v2::now_ns,
 };
 

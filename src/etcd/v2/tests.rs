@@ -9,7 +9,7 @@ use super::{
     response::event_line,
     split_first, v2_allowed,
 };
-use crate::etcd::gateway::form::Form;
+use crate::etcd::http::form::Form;
 
 fn parse_form(method: &Method, form: &str) -> Result<KeyRequest, Error> {
     let mut fields = Form::default();

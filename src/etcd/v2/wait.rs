@@ -9,7 +9,7 @@ use tripod_net::transport::service::{HttpBody, Unsent};
 use tripod_storage::v2::{NodeView, Watch};
 
 use super::response;
-use crate::{etcd::gateway::response as http_response, service::v2::V2Position};
+use crate::{etcd::http::response as http_response, service::v2::V2Position};
 
 /// Waits for the next event, which all watchers share, and for memory to encode it.
 async fn next_line(watch: &Watch, unsent: &Unsent) -> Option<Bytes> {

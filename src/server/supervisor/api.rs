@@ -27,7 +27,10 @@ use crate::{
         },
         rules::promotion::Conflict,
     },
-    etcd::gateway::{BODY_TIMEOUT, BrowserAccess, UI_DATA_PATH, serve_ui},
+    etcd::{
+        gateway::{BrowserAccess, UI_DATA_PATH, serve_ui},
+        http::body::BODY_TIMEOUT,
+    },
     server::{StartError, audit, clients, console::ConsoleData},
 };
 

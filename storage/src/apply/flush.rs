@@ -15,12 +15,13 @@ use bytes::Bytes;
 use crate::{
     Error, Revision,
     engine::{Engine, WriteBatch},
-    etcd::Backup,
+    etcd_wire::auth::AuthTables,
     history::{ALL_DEAD, Block, BlockBuilder, ChangeRef, DeletionVector, History},
     keys::{self, rev_key},
     mvcc::compact::{PruneStep, is_sparse},
-    snapshot::{Export, Header},
+    quota::Quotas,
     types::Rev,
+    v2::Tree,
 };
 
 /// Maximum number of blocks rewritten per flush. Bounds memory and time, because the engine holds
@@ -328,15 +329,12 @@ impl StateMachine {
         self.pruning.reached()
     }
 
-    /// Starts exporting a snapshot of the current state. See [`Export`].
-    pub fn export(&mut self) -> Export {
+    /// Returns the rows of a snapshot, and the pin that keeps its history.
+    pub(crate) fn seal_for_export(
+        &mut self,
+    ) -> (impl IntoIterator<Item = (Vec<u8>, Vec<u8>)> + use<>, Pin) {
         // Seal the open block so that all exported history is immutable.
         self.store.history.seal();
-        let header = Header {
-            revision: self.store.revision,
-            compact_revision: self.store.compact_revision,
-            last_applied: self.last_applied.clone(),
-        };
         let mut rows = self.tables.rows(self.store.compact_revision);
         for lease in self.store.leases.iter() {
             if let Some(row) = self.store.leases.row(lease.id) {
@@ -346,14 +344,18 @@ impl StateMachine {
         rows.extend(self.store.index.quotas.rows());
         rows.extend(self.auth.rows());
         rows.extend(self.v2.rows());
-        Export::new(header, rows, self.pins.add(self.pruning.released_revision))
+        (rows, self.pins.add(self.pruning.released_revision))
     }
 
-    /// Starts exporting the current state as an etcd backend. See [`Backup`].
-    pub fn backup(&mut self) -> Backup {
+    /// Returns the pin that keeps the history of a backup.
+    pub(crate) fn seal_for_backup(&mut self) -> Pin {
         self.store.history.seal();
-        let (auth, quotas) = (self.auth.to_backend(), &self.store.index.quotas);
-        Backup::new(self, auth, &self.v2, quotas, self.pins.add(self.store.compact_revision))
+        self.pins.add(self.store.compact_revision)
+    }
+
+    /// Returns what a backup holds besides the history and the leases.
+    pub(crate) fn backup_tables(&self) -> (AuthTables, &Tree, &Quotas) {
+        (self.auth.to_backend(), &self.v2, &self.store.index.quotas)
     }
 
     /// Returns the number of history blocks waiting to be removed or rewritten, or for their deletion

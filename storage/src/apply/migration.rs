@@ -15,7 +15,7 @@ use crate::{
     LeaseId, Rejected, Revision,
     auth::{AUTH_BYTES_MAX, Auth, LoginChange},
     codec,
-    etcd::AuthTables,
+    etcd_wire::auth::AuthTables,
     history::ChangeRef,
     lease::LeaseFeed,
     migration::{Change, Migration, Part, RESTORE_ID, STEP_BYTES_MAX, Step},

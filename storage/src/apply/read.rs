@@ -4,12 +4,13 @@ use std::sync::{Arc, atomic::AtomicBool};
 
 use bytes::Bytes;
 
-use super::{LastApplied, LeaseInfo, MemberAttributes, Options, StateMachine};
+use super::{LastApplied, MemberAttributes, Options, StateMachine};
 use crate::{
     Error, KeyValue, LeaseId, Rejected, Revision,
     auth::{AccessRequest, Caller, LoginChanges, PasswordHash, Permission},
     command::{AlarmKind, DeleteRange, Event, EventKind, Range, RangeResponse, Txn, TxnResponse},
     history::ChangeRef,
+    lease::LeaseInfo,
     mvcc::{OpCounters, RangeEnd, RangePage, compact::HashState, validate::LEASE_GRANT_BYTES},
     types::{KeyRange, Rev},
     v2::{Tree, Write},

@@ -1,7 +1,7 @@
 //! Converts the auth tables to and from etcd's backend format.
 
 use super::{FIRST_REVISION, PasswordHash, Permission, tables};
-use crate::etcd::{self, AuthTables};
+use crate::etcd_wire::auth::{self as etcd, AuthTables};
 
 impl tables::Auth {
     /// Converts the tables to the backend format.

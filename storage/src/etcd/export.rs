@@ -2,16 +2,15 @@
 
 use std::io::{Seek, Write};
 
-use super::{
-    AuthTables, Origin, bucket, extension,
-    wire::{self, put_change, put_rev_key},
-};
+use super::{AuthTables, Origin, extension};
 use crate::{
     Error, Revision,
-    apply::{LastApplied, LeaseInfo, Pin, StateMachine},
+    apply::{LastApplied, Pin, StateMachine},
     bbolt::{self, Writer},
     command::AlarmKind,
+    etcd_wire::{self, bucket, put_change, put_rev_key},
     history::{Block, next_rev},
+    lease::LeaseInfo,
     quota::Quotas,
     types::Rev,
     v2::{ExportedNode, Tree},
@@ -74,6 +73,15 @@ pub struct Backup {
     v2_nodes: Vec<ExportedNode>,
     from: Rev,
     pin: Pin,
+}
+
+impl StateMachine {
+    /// Starts exporting the current state as an etcd backend. See [`Backup`].
+    pub fn backup(&mut self) -> Backup {
+        let pin = self.seal_for_backup();
+        let (auth, v2, quotas) = self.backup_tables();
+        Backup::new(self, auth, v2, quotas, pin)
+    }
 }
 
 impl Backup {
@@ -195,7 +203,7 @@ impl<W: Write + Seek> BackupWriter<W> {
             .filter(|(_, alarm)| {
                 !matches!(alarm, AlarmKind::Promoted | AlarmKind::Backup | AlarmKind::Migrating)
             })
-            .map(|&(member_id, alarm)| wire::encode_alarm(member_id, alarm.number()))
+            .map(|&(member_id, alarm)| etcd_wire::encode_alarm(member_id, alarm.number()))
             .collect();
         alarms.sort_unstable();
         for alarm in alarms {
@@ -247,7 +255,7 @@ impl<W: Write + Seek> BackupWriter<W> {
             let remaining_s = if lease.remaining_s < lease.ttl_s { lease.remaining_s } else { 0 };
             writer.put(
                 &lease.id.to_be_bytes(),
-                &wire::encode_lease(lease.id, lease.ttl_s, remaining_s),
+                &etcd_wire::encode_lease(lease.id, lease.ttl_s, remaining_s),
             )?;
         }
         writer.bucket(bucket::MEMBERS)?;

@@ -2,9 +2,9 @@
 
 use std::io::{Seek, Write};
 
-use super::bucket;
 use crate::{
     bbolt::{Error, Reader, Source, Writer},
+    etcd_wire::bucket,
     v2::{ExportedNode, FIRST_INDEX},
     version::{FORMAT_VERSION_MAX, FormatVersion},
 };

@@ -5,10 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use super::{
-    AuthTables, Role, User, bucket, read_origin,
-    wire::{decode_change, decode_rev_key, decode_three_ints},
-};
+use super::{AuthTables, Role, User, read_origin};
 use crate::{
     LeaseId, Revision,
     apply::LastApplied,
@@ -17,6 +14,7 @@ use crate::{
     codec,
     command::{AlarmKind, Command},
     engine::{Engine, WriteBatch},
+    etcd_wire::{bucket, decode_change, decode_rev_key, decode_three_ints},
     history::{BlockBuilder, ChangeRef, History},
     keys::{self, rev_key},
     migration::{Migration, RESTORE_ID},

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{bucket, wire::decode_change};
 use crate::{
     KeyValue,
     bbolt::{Error, Reader, Source},
+    etcd_wire::{bucket, decode_change},
 };
 
 /// Memory counted per pair, in addition to its key and value.

@@ -1,9 +1,9 @@
 //! Computes the output of `snapshot status`.
 
-use super::{bucket, wire};
 use crate::{
     Revision,
     bbolt::{Error, Item, Reader, Source},
+    etcd_wire::{self, bucket},
 };
 
 /// Hash and counts of a file, as etcdutl computes them.
@@ -41,7 +41,7 @@ pub fn file_status<S: Source>(reader: &Reader<S>) -> Result<FileStatus, Error> {
                 status.hash = crc32c::crc32c_append(status.hash, value);
                 status.total_keys += 1;
                 if current == bucket::KEY {
-                    let rev = wire::decode_rev_key(key);
+                    let rev = etcd_wire::decode_rev_key(key);
                     let rev = rev.ok_or_else(|| Error::NotEtcd("malformed revision key".into()))?;
                     status.revision = rev.0.main;
                 }

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::LeaseChange;
-use crate::{LeaseId, apply::LeaseInfo};
+use crate::{LeaseId, lease::LeaseInfo};
 
 /// Time between checkpoints of one lease in milliseconds (etcd's five minutes).
 pub const CHECKPOINT_INTERVAL_MS: u64 = 5 * 60 * 1000;

@@ -12,10 +12,7 @@ use super::{RangeEnd, Store};
 use crate::{
     Error, Rejected, Revision,
     command::Compact,
-    etcd::{
-        bucket,
-        wire::{put_change, put_rev_key},
-    },
+    etcd_wire::{bucket, put_change, put_rev_key},
     history::{ChangeRef, DeletionVector, next_rev},
     types::Rev,
 };

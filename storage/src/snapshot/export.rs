@@ -36,6 +36,19 @@ pub struct Export {
     pin: Pin,
 }
 
+impl StateMachine {
+    /// Starts exporting a snapshot of the current state. See [`Export`].
+    pub fn export(&mut self) -> Export {
+        let (rows, pin) = self.seal_for_export();
+        let header = Header {
+            revision: self.revision(),
+            compact_revision: self.compact_revision(),
+            last_applied: self.last_applied().cloned(),
+        };
+        Export::new(header, rows, pin)
+    }
+}
+
 impl Export {
     pub(crate) fn new(
         header: Header,

@@ -10,8 +10,7 @@ use tripod_storage::log::Wal;
 
 use super::{META_COMMITTED, lag::LagTracker};
 use crate::{
-    apply::applied::AppliedState,
-    log::record,
+    log::{applied::AppliedState, record},
     types::{Entry, LogId, Membership, Payload, TypeConfig, Vote},
 };
 

@@ -19,11 +19,9 @@ use tripod_storage::codec;
 use super::Client;
 use crate::{
     apply::snapshot::{ExportError, Outgoing, Reply, SnapshotBegin},
-    peer::{
-        link::{DISTANT_ROUND_TRIP, Pipeline},
-        wire::{self, kind, transfer_time},
-    },
+    peer::link::{DISTANT_ROUND_TRIP, Pipeline},
     types::{TypeConfig, Vote},
+    wire::{self, kind, transfer_time},
 };
 
 type Result<T> = std::result::Result<T, StreamingError<TypeConfig>>;

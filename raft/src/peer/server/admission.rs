@@ -10,13 +10,11 @@ use openraft::async_runtime::WatchReceiver as _;
 
 use super::PeerServer;
 use crate::{
-    peer::{
-        identity::matches_any_url,
-        transport::{Lane, PeerCertificate},
-        wire::Hello,
-    },
-    request::route::Route,
+    peer::identity::matches_any_url,
+    queue::route::Route,
+    transport::{Lane, PeerCertificate},
     types::NodeId,
+    wire::Hello,
 };
 
 /// Maximum number of handshakes that query other members at once. A leader opens three lanes.

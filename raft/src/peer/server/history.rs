@@ -44,12 +44,10 @@ use crate::{
         landmarks::{Landmarks, are_incompatible, batch_id},
         log_store::LogStore,
     },
-    peer::{
-        transport::Lane,
-        wire::{self, CallReply, kind},
-    },
-    request::route::Route,
+    queue::route::Route,
+    transport::Lane,
     types::{BatchId, Entry, LogId, NodeId, Vote, log_id},
+    wire::{self, CallReply, kind},
 };
 
 /// The kind of the leader call that returns an [`EntryAt`]. Applications use lower numbers.

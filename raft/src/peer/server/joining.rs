@@ -11,10 +11,10 @@ use crate::{
     peer::{
         addresses::same_urls,
         info::{ClusterInfo, ClusterMember, JoinRequest},
-        wire::kind,
     },
-    request::{responses::Dest, route::Route},
+    queue::{responses::Dest, route::Route},
     types::{NodeId, Peer, added_members, voters},
+    wire::kind,
 };
 
 impl PeerServer {

@@ -16,17 +16,14 @@ use super::{
 };
 use crate::{
     apply::{
-        applied::AppliedState,
         snapshot::{self, Incoming, Outgoing, Received, Reply, SnapshotBegin, SnapshotDir},
         state_machine::SnapshotData,
     },
-    log::landmarks::Landmarks,
-    peer::{
-        link::DISTANT_ROUND_TRIP,
-        transport::Lane,
-        wire::{self, Frame, FrameReader, kind},
-    },
+    log::{applied::AppliedState, landmarks::Landmarks},
+    peer::link::DISTANT_ROUND_TRIP,
+    transport::Lane,
     types::{NodeId, Peer, SnapshotMeta, Vote, log_id},
+    wire::{self, Frame, FrameReader, kind},
 };
 
 /// How long to wait for a nearby member that is catching up with the leader's snapshot, and how often

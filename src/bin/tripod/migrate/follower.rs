@@ -12,8 +12,10 @@ use tripod_proto::mvccpb::event::EventType;
 use tripod_storage::{
     KeyValue, Revision,
     bbolt::Reader,
-    etcd::{read_auth, read_compact_revision},
-    migration::{Batcher, RetainedKeys, Step, check_snapshot, plan, read_bump},
+    etcd::{
+        Batcher, RetainedKeys, check_snapshot, plan, read_auth, read_bump, read_compact_revision,
+    },
+    migration::Step,
 };
 
 use super::{

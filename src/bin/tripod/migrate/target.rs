@@ -12,7 +12,8 @@ use tripod_proto::{
 };
 use tripod_storage::{
     Rejected, Revision,
-    migration::{PART_BYTES_MAX, Part, RetainedKeys, Step},
+    etcd::RetainedKeys,
+    migration::{PART_BYTES_MAX, Part, Step},
 };
 
 use crate::remote::{

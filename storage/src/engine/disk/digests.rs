@@ -16,8 +16,8 @@ use bytes::Bytes;
 use super::{Store, batch, index::Location};
 use crate::{
     Error,
+    block::Block,
     engine::Scrubbed,
-    history::block::Block,
     keys::{self, put_varint, take_varint},
     log::Digest,
 };

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use crate::{
     lifecycle::Raft,
     log::log_store::LogStore,
-    request::{queue::Queues, shared_state::SharedState},
+    queue::{Queues, shared_state::SharedState},
     types::{NodeId, StoredMembership},
 };
 

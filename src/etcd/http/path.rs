@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 /// The result of resolving a path.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Target<'a> {
+pub(in crate::etcd) enum Target<'a> {
     /// Serve this path.
     Path(Cow<'a, str>),
     /// Redirect to this path.
@@ -12,7 +12,7 @@ pub(super) enum Target<'a> {
 }
 
 /// Resolves a path that matched no route verbatim.
-pub(super) fn resolve(path: &str) -> Target<'_> {
+pub(in crate::etcd) fn resolve(path: &str) -> Target<'_> {
     let mut path = percent_decode(path);
     if let Some(rest) = path.strip_prefix("/v3beta/") {
         path = Cow::Owned(format!("/v3/{rest}"));
@@ -65,7 +65,7 @@ pub(in crate::etcd) fn escape(path: &[u8]) -> String {
 
 /// Decodes `%xx` escapes. Returns `text` unchanged on an invalid escape or invalid UTF-8, since no
 /// route matches such a path.
-pub(super) fn percent_decode(text: &str) -> Cow<'_, str> {
+pub(in crate::etcd) fn percent_decode(text: &str) -> Cow<'_, str> {
     // Malformed escapes pass through unchanged; each valid one shortens the input by two bytes.
     percent_encoding::percent_decode_str(text)
         .decode_utf8()
@@ -75,7 +75,7 @@ pub(super) fn percent_decode(text: &str) -> Cow<'_, str> {
 }
 
 /// Returns the decoded values of `name` in a query string.
-pub(super) fn query_values<'a>(
+pub(in crate::etcd) fn query_values<'a>(
     query: Option<&'a str>,
     name: &'a str,
 ) -> impl Iterator<Item = String> + 'a {

@@ -3,6 +3,12 @@
 //! Front-end threads push under a short lock; the consensus thread is woken only if it sleeps.
 //! Proposals are encoded by the front-end thread before it takes the lock.
 
+pub(crate) mod responses;
+pub(crate) mod route;
+pub(crate) mod shared_state;
+pub(crate) mod sole_voter;
+pub(crate) mod submitter;
+
 use std::{
     cell::RefCell,
     collections::VecDeque,
@@ -19,10 +25,10 @@ use tripod_storage::{codec, command::Command};
 
 use crate::{
     error::{ProposeError, ReadError},
-    peer::wire::ForwardReply,
-    request::responses::{Dest, Slots},
+    queue::responses::{Dest, Slots},
     types::{Batch, BatchWriter},
     versions::Versions,
+    wire::ForwardReply,
 };
 
 /// Size at which a batch is closed. It may be exceeded by one request.

@@ -63,7 +63,7 @@ impl ChangeRef<'_> {
         }
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let leased = if self.lease == 0 { 0 } else { LEASED };
         out.push(if self.tombstone { TOMBSTONE } else { leased });
         put_varint(out, self.key.len() as u64);
@@ -79,7 +79,7 @@ impl ChangeRef<'_> {
         out.extend_from_slice(self.value);
     }
 
-    pub(super) fn decode(rev: Rev, mut bytes: &[u8]) -> Option<ChangeRef<'_>> {
+    pub(crate) fn decode(rev: Rev, mut bytes: &[u8]) -> Option<ChangeRef<'_>> {
         let (&flags, rest) = bytes.split_first()?;
         bytes = rest;
         let key_len = usize::try_from(take_varint(&mut bytes)?).ok()?;

@@ -1,10 +1,29 @@
 //! Minimal protobuf encoding for the messages in an etcd backend.
 
+pub(crate) mod auth;
+
 use crate::{
     history::ChangeRef,
     keys::{put_varint, take_varint},
     types::Rev,
 };
+
+/// Bucket names, in sorted order.
+pub(crate) mod bucket {
+    pub(crate) const ALARM: &[u8] = b"alarm";
+    pub(crate) const AUTH: &[u8] = b"auth";
+    pub(crate) const AUTH_ROLES: &[u8] = b"authRoles";
+    pub(crate) const AUTH_USERS: &[u8] = b"authUsers";
+    pub(crate) const CLUSTER: &[u8] = b"cluster";
+    pub(crate) const KEY: &[u8] = b"key";
+    pub(crate) const LEASE: &[u8] = b"lease";
+    pub(crate) const MEMBERS: &[u8] = b"members";
+    pub(crate) const MEMBERS_REMOVED: &[u8] = b"members_removed";
+    pub(crate) const META: &[u8] = b"meta";
+    pub(crate) const TRIPOD: &[u8] = b"tripod";
+    pub(crate) const TRIPOD_QUOTAS: &[u8] = b"tripodQuotas";
+    pub(crate) const TRIPOD_V2: &[u8] = b"tripodV2";
+}
 
 /// Size of a revision key without the tombstone suffix.
 pub(crate) const REV_BYTES: usize = 17;

@@ -1,10 +1,17 @@
 //! Reads request bodies with size and time limits.
 
+use std::time::Duration;
+
 use bytes::{Bytes, BytesMut};
 use hyper::body::Body as _;
 use tripod_net::transport::{body::next_chunk, service::HttpBody};
 
-use super::{BODY_TIMEOUT, DISCARD_BYTES_MAX};
+/// Timeout for receiving a request body, enough for the largest request at 0.5 Mbit/s.
+pub(crate) const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Maximum bytes of an oversized body to drain so that the client can read the response. Beyond
+/// this, the connection is closed.
+const DISCARD_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// An error reading a request body.
 #[derive(Debug, thiserror::Error)]

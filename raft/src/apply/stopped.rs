@@ -22,9 +22,12 @@ use tripod_storage::{
 
 use crate::{
     Config, Error,
-    apply::{applied::AppliedState, snapshot::SnapshotDir, state_machine::fence_by_term},
+    apply::{snapshot::SnapshotDir, state_machine::fence_by_term},
     fatal::Fatal,
-    log::log_store::{DurableIndex, LogStore},
+    log::{
+        applied::AppliedState,
+        log_store::{DurableIndex, LogStore},
+    },
     types::{Batch, Entry, LogPosition, Membership, NodeId, Payload, Peer, log_id},
 };
 

@@ -6,8 +6,8 @@ use tripod_storage::command::Command;
 
 use crate::{
     error::{ProposeError, ReadError},
-    request::{
-        queue::Queues,
+    queue::{
+        Queues,
         responses::{self, Dest, Outcome, ProposeResponse, SlotFuture, Slots},
     },
 };

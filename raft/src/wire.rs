@@ -28,7 +28,7 @@ pub(crate) use self::{
 use crate::{
     error::{CallError, ReadError},
     log::record,
-    peer::transport::Lane,
+    transport::Lane,
     types::{Entry, LogId, NodeId, TypeConfig, Vote},
     versions::VersionRange,
 };

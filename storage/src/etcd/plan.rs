@@ -4,16 +4,14 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use bytes::Bytes;
 
-use super::{Change, STEP_BYTES_MAX, Step};
 use crate::{
     KeyValue, Rejected, Revision,
     apply::migration::{check, check_pair, check_users},
     bbolt::{self, Reader, Source},
-    etcd::{
-        ImportError, bucket, read_auth, read_compact_revision,
-        wire::{decode_change, decode_rev_key},
-    },
+    etcd::{ImportError, read_auth, read_compact_revision},
+    etcd_wire::{bucket, decode_change, decode_rev_key},
     history::ChangeRef,
+    migration::{Change, STEP_BYTES_MAX, Step},
     mvcc::NEVER_COMPACTED,
 };
 
@@ -191,3 +189,6 @@ pub fn plan<S: Source>(
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests;

@@ -42,7 +42,7 @@ pub(in crate::etcd) fn full(status: StatusCode, body: impl Into<Bytes>) -> Respo
 }
 
 /// Counts a large [`full`] response until it is sent, or replaces it with an error if there is no room.
-pub(super) async fn bounded(
+pub(in crate::etcd) async fn bounded(
     mut response: Response<HttpBody>,
     unsent: &Unsent,
 ) -> Response<HttpBody> {

@@ -29,24 +29,22 @@ use tripod_storage::{
 
 use crate::{
     Config, Error,
-    apply::{
-        applied::AppliedState,
-        snapshot::{Received, SnapshotDir},
-    },
+    apply::snapshot::{Received, SnapshotDir},
     fatal::{Divergence, Fatal},
     log::{
+        applied::AppliedState,
         landmarks::Landmarks,
         log_store::{DurableIndex, LogStore},
     },
     peer::{
         info::{ClusterInfo, handshake},
         server::snapshots::{download_snapshot, start_receiving},
-        transport::{Lane, PeerStream, PeerTransport},
-        wire::{self, ForwardReply, FrameReader, Hello, kind},
     },
     platform::open_disk,
+    transport::{Lane, PeerStream, PeerTransport},
     types::{Batch, LogId, NodeId, Peer, voters},
     versions::VersionRange,
+    wire::{self, ForwardReply, FrameReader, Hello, kind},
 };
 
 /// How long to keep trying peers, before the caller gets to read the local files again.

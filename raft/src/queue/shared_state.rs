@@ -16,8 +16,8 @@ use tripod_storage::command::Applied;
 use crate::{
     counters::Counters,
     error::{ProposeError, ReadError},
-    request::{
-        queue::Queues,
+    queue::{
+        Queues,
         responses::{Delivery, Dest, Outcome, ProposeResponse},
     },
     types::{BatchId, LogId, NodeId},

@@ -13,6 +13,7 @@ use crate::{
     bbolt::Reader,
     command::{AlarmKind, Compact, DeleteRange, Put, Range, Txn, TxnOp},
     etcd::{read_auth, read_compact_revision, tests::backup_bytes},
+    migration::*,
     types::KeyRange,
 };
 

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::wire::{Value, for_each_field, put_bytes, put_number};
+use super::{Value, for_each_field, put_bytes, put_number};
 
 /// The auth tables of a backend, sorted by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
