@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures the node agent's resident memory and the reaction time of an autoscaler. Requires root.
 
-Starts one member and one node in namespaces of their own. See docs/benchmarks.md.
+Starts one member and one node in namespaces of their own. See docs/performance.md.
 """
 
 import argparse

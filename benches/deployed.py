@@ -2,7 +2,7 @@
 """Compares puts on Tripod and etcd as deployed: five voters in three centers, with client certificates.
 
 Requires root. Prints the results as Markdown, and progress on stderr. Fails if a request fails, a write is missing or
-the leader changes. See docs/benchmarks.md.
+the leader changes. See docs/performance.md.
 """
 
 import argparse

@@ -86,7 +86,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has used {{ $value }}% of its {{ $labels.limit }} limit"
-          description: "At 100% it rejects the requests that need more. See docs/runbooks/limits.md."
+          description: "At 100% it rejects the requests that need more. See docs/limitations.md."
       - alert: PrefixQuotaNear
         expr: tripod_quota_used{prefix!=""} >= 0.85 * tripod_quota_limit
         for: 10m
@@ -112,7 +112,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} rejected requests over the {{ $labels.limit }} limit"
-          description: "The requests changed nothing. See docs/runbooks/limits.md for each limit."
+          description: "The requests changed nothing. See docs/limitations.md for each limit."
       - alert: Corrupt
         expr: tripod_alarms{type="CORRUPT"} > 0
         labels: {severity: critical}

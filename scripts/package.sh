@@ -1,6 +1,6 @@
 #!/bin/bash
 # Builds static binaries with and without Kubernetes, and from them archives, OCI images, a Debian package, license
-# notices and checksums. Needs dpkg-dev and Python. See docs/releasing.md.
+# notices and checksums. Needs dpkg-dev and Python. See docs/contributing.md#release.
 #
 #   scripts/package.sh [--out DIR] [--arch amd64|arm64] [--only tripod|tripod-store] [--compression 0-9] [--binary FILE]
 #

@@ -1,6 +1,6 @@
 #!/bin/bash
 # Shows that the simulator finds each bug in tests/simulator/planted.patch, and after how many seeds.
-# Fails if it misses one. See docs/reliability.md.
+# Fails if it misses one. See docs/testing.md.
 #
 # Usage: [SEEDS=800] scripts/planted-bugs.sh [NAME...]
 set -euo pipefail

@@ -1,7 +1,7 @@
 #!/bin/bash
 # The RUSTC_WORKSPACE_WRAPPER of the longer test tiers. It optimizes two libraries but not their packages' tests and
 # binaries, which a profile cannot tell apart.
-# See docs/decisions/0027-build-profiles.md.
+# See docs/design.md#build-profiles.
 set -euo pipefail
 case "${CARGO_PKG_NAME:-} $* " in
   # Every member and every seed runs these libraries.

@@ -7,7 +7,7 @@
 //! | `records` | the replicated state, and the rules for switching and retiring keys |
 //! | `state` | one member's keys, and which key each stored value uses |
 //!
-//! `server::encryption` applies them to the store. Source: `docs/decisions/0022-encryption.md`.
+//! `server::encryption` applies them to the store. Source: `docs/design.md#encryption`.
 
 // Without the Kubernetes API there is nothing to encrypt, and only the metrics remain.
 #![cfg_attr(not(feature = "kubernetes"), allow(dead_code, unused_imports))]

@@ -42,7 +42,7 @@ pub enum Failure {
      directory probably went back in time, as after a machine snapshot is restored, so the \
      cluster may lack acknowledged writes. This member keeps them and does not serve. To read \
      them, start a copy of its data with --force-new-cluster on other ports; to rejoin, move its \
-     data aside, remove the member and add it again (docs/runbooks/diverged-member.md)",
+     data aside, remove the member and add it again",
     committed.index,
     committed.term
 )]

@@ -27,6 +27,7 @@ mod consensus;
 mod counters;
 pub mod error;
 mod fatal;
+#[cfg(any(test, feature = "testing"))]
 mod fuzz;
 mod heartbeats;
 mod leadership;
@@ -44,6 +45,7 @@ mod slow_log;
 mod status;
 #[cfg(test)]
 mod storage_suite;
+#[cfg(any(test, feature = "testing"))]
 pub mod testing;
 mod transport;
 pub mod types;
@@ -54,6 +56,7 @@ pub use apply::stopped::{LogSummary, NewEpoch, StoppedLog};
 pub use config::Config;
 pub use error::{CallError, Error, MemberError, ProposeError, ReadError};
 pub use fatal::{Divergence, Failure, FatalHook};
+#[cfg(any(test, feature = "testing"))]
 pub use fuzz::{decode_untrusted, sample_frames};
 pub use leadership::{LeaderState, Leadership};
 pub use lifecycle::Bootstrap;

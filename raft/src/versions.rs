@@ -7,7 +7,7 @@
 //!   such a command follows the one that raised the version, so a build that finds an outdated file
 //!   stops with [`Error::NewerFormat`] before it reaches an entry that it cannot decode.
 //!
-//! Source: `docs/decisions/0019-format-versions.md`.
+//! Source: `docs/design.md#format-versions`.
 
 use std::{
     fmt, fs, io,

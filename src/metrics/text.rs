@@ -1,13 +1,10 @@
-//! The Prometheus text format, version 0.0.4.
-//!
-//! Source: <https://prometheus.io/docs/instrumenting/exposition_formats/>.
+//! Writes a member's metrics, with the histograms of Raft, as Prometheus text.
 
-use std::fmt::{Display, Write as _};
+use std::fmt::Display;
 
+use tripod_common::prometheus;
+pub use tripod_common::prometheus::CONTENT_TYPE;
 use tripod_raft::Distribution;
-
-/// Content type of the format.
-pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Labels of a sample.
 pub(super) type Labels<'a> = &'a [(&'a str, &'a str)];
@@ -25,8 +22,7 @@ pub(super) struct Family<'a> {
 impl TextEncoder {
     /// Starts a family. `kind` is `counter`, `gauge` or `histogram`.
     pub(super) fn family(&mut self, name: &'static str, kind: &str, help: &str) -> Family<'_> {
-        let help = help.replace('\\', "\\\\").replace('\n', "\\n");
-        put(&mut self.0, format_args!("# HELP {name} {help}\n# TYPE {name} {kind}\n"));
+        prometheus::family(&mut self.0, name, kind, help);
         Family { out: &mut self.0, name }
     }
 
@@ -60,15 +56,10 @@ impl TextEncoder {
 
 pub(super) const NANOS_PER_SEC: f64 = 1e9;
 
-/// Writing to a string does not fail.
-fn put(out: &mut String, text: std::fmt::Arguments<'_>) {
-    let _ = out.write_fmt(text);
-}
-
 impl Family<'_> {
     /// Writes one sample.
     pub(super) fn sample(&mut self, labels: Labels<'_>, value: impl Display) {
-        self.line("", labels, None, &value);
+        prometheus::sample(self.out, self.name, &prometheus::labels(labels.iter().copied()), value);
     }
 
     /// Writes the samples of one histogram; bounds and sum are divided by `unit`.
@@ -80,43 +71,23 @@ impl Family<'_> {
         unit: f64,
         first: u64,
     ) {
-        let mut count = 0;
-        for (bound, bucket_count) in &distribution.buckets {
-            count += bucket_count;
-            if *bound >= first {
-                let bound = (*bound as f64 / unit).to_string();
-                self.line("_bucket", labels, Some(&bound), &count);
+        let mut merged = 0;
+        let mut buckets = Vec::new();
+        for &(bound, count) in &distribution.buckets {
+            merged += count;
+            if bound >= first {
+                buckets.push((bound as f64 / unit, std::mem::take(&mut merged)));
             }
         }
-        count += distribution.overflow;
-        self.line("_bucket", labels, Some("+Inf"), &count);
-        self.line("_sum", labels, None, &(distribution.sum as f64 / unit));
-        self.line("_count", labels, None, &count);
-    }
-
-    fn line(&mut self, suffix: &str, labels: Labels<'_>, bound: Option<&str>, value: &dyn Display) {
-        put(self.out, format_args!("{}{suffix}", self.name));
-        let labels = labels.iter().copied().chain(bound.map(|bound| ("le", bound)));
-        let mut separator = '{';
-        for (name, value) in labels {
-            put(self.out, format_args!("{separator}{name}=\""));
-            escape(self.out, value);
-            self.out.push('"');
-            separator = ',';
-        }
-        let close = if separator == ',' { "}" } else { "" };
-        put(self.out, format_args!("{close} {value}\n"));
-    }
-}
-
-fn escape(out: &mut String, value: &str) {
-    for character in value.chars() {
-        match character {
-            '\\' => out.push_str("\\\\"),
-            '"' => out.push_str("\\\""),
-            '\n' => out.push_str("\\n"),
-            other => out.push(other),
-        }
+        buckets.push((f64::INFINITY, merged + distribution.overflow));
+        let labels = prometheus::labels(labels.iter().copied());
+        prometheus::histogram(
+            self.out,
+            self.name,
+            &labels,
+            buckets,
+            distribution.sum as f64 / unit,
+        );
     }
 }
 

@@ -113,7 +113,7 @@ async fn wait_for_turn(node: &RaftNode, error: &str) -> bool {
     tracing::error!(
         error,
         "the store is corrupt, and this member will not start again unless a learner can repair it; try \
-         'tripod snapshot save', and restore that or a backup (docs/operations.md#back-up-and-restore)"
+         'tripod snapshot save', and restore that or a backup with 'tripod snapshot restore'"
     );
     let (action, member_id) = (AlarmAction::Activate, node.config().node_id);
     if let Err(error) =

@@ -3,9 +3,9 @@
 //! | implementation | use |
 //! |---|---|
 //! | [`DirDisk`] | a directory on the real file system |
-//! | [`FaultDisk`] | tests and simulation: power loss, torn writes, failed syncs, a full disk |
+//! | `FaultDisk` | tests and simulation: power loss, torn writes, failed syncs, a full disk |
 //!
-//! Callers may rely only on these guarantees, and [`FaultDisk`] provides nothing more:
+//! Callers may rely only on these guarantees, and `FaultDisk` provides nothing more:
 //! - file data is durable only after [`DiskFile::sync`]; on power loss, each 512-byte sector
 //!   written since then has either its old or its new contents;
 //! - creating, renaming or removing a file is durable after [`Disk::sync`]; on power loss, some
@@ -14,14 +14,14 @@
 //!   anything, so a sync must never be retried.
 
 mod dir;
+#[cfg(any(test, feature = "testing"))]
 mod fault;
 
 use std::{fmt, io, sync::Arc};
 
-pub use self::{
-    dir::{DirDisk, create_private_file, sync_ancestors},
-    fault::{FaultDisk, Faults},
-};
+pub use self::dir::{DirDisk, create_private_file, sync_ancestors};
+#[cfg(any(test, feature = "testing"))]
+pub use self::fault::{FaultDisk, Faults};
 
 /// An exclusive lock on a directory, released on drop.
 pub trait DiskLock: fmt::Debug + Send + Sync {}

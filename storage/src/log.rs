@@ -28,6 +28,7 @@
 //! as long as appending to a growing file.
 
 mod digest;
+#[cfg(any(test, feature = "testing"))]
 mod fuzz;
 mod options;
 mod pool;
@@ -42,11 +43,10 @@ use std::{io, path::Path, sync::Arc};
 
 use bytes::Bytes;
 
+#[cfg(any(test, feature = "testing"))]
+pub use self::fuzz::fuzz_segment;
+pub use self::options::{Preallocation, WalOptions};
 pub(crate) use self::{digest::Digest, pool::corrupt_segment};
-pub use self::{
-    fuzz::fuzz_segment,
-    options::{Preallocation, WalOptions},
-};
 use self::{
     pool::{SegmentPool, check_meta, invalid_input, lock_error, segment_name},
     record::{Header, Kind, SEGMENT_HEADER_BYTES, payload_offset, record_bytes},

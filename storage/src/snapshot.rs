@@ -15,14 +15,17 @@
 //! history that is missing. See [`Export::resume`].
 
 mod export;
+#[cfg(any(test, feature = "testing"))]
 mod fuzz;
 mod import;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+#[cfg(any(test, feature = "testing"))]
+pub use self::fuzz::fuzz_chunks;
 pub(crate) use self::import::{mark_complete, mark_incomplete};
-pub use self::{export::Export, fuzz::fuzz_chunks, import::Importer};
+pub use self::{export::Export, import::Importer};
 use crate::{
     Error, Revision, apply::LastApplied, etcd_wire::put_change, history::ChangeRef, keys::corrupt,
     types::Rev,

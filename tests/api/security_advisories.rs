@@ -1,4 +1,4 @@
-//! Checks `docs/security-lessons.md`: every advisory has a row, and every test that a row
+//! Checks `tests/api/security-lessons.md`: every advisory has a row, and every test that a row
 //! references exists, always runs and mentions the advisory.
 
 use std::{collections::BTreeMap, fs};
@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, fs};
 use anyhow::{Context as _, Result};
 use tripod_test_support::binary::repository;
 
-const DOCUMENT: &str = "docs/security-lessons.md";
+const DOCUMENT: &str = "tests/api/security-lessons.md";
 
 /// Advisories that need a row, each with the text that its test's comments must contain.
 const ADVISORIES: [(&str, &str); 37] = [

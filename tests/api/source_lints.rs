@@ -55,7 +55,7 @@ impl Source {
 }
 
 /// Returns the sorted paths of all files under `dirs`, relative to the repository root.
-fn files(dirs: &[&str]) -> Result<Vec<String>> {
+pub(super) fn files(dirs: &[&str]) -> Result<Vec<String>> {
     let mut files = Vec::new();
     let mut stack: Vec<PathBuf> = dirs.iter().map(|name| repository().join(name)).collect();
     while let Some(path) = stack.pop() {
@@ -209,20 +209,13 @@ fn every_file_has_module_docs() -> Result<()> {
 #[test]
 fn scripts_referenced_in_docs_exist() -> Result<()> {
     let mut findings = Vec::new();
-    let mut documents = vec![repository().join("README.md"), repository().join("CONTRIBUTING.md")];
-    if let Ok(entries) = fs::read_dir(repository().join("docs")) {
-        documents.extend(entries.filter_map(|entry| entry.ok().map(|entry| entry.path())));
-    }
-    documents.retain(|path| {
-        path.extension().is_some_and(|extension| extension == "md") && path.is_file()
-    });
-    for path in documents {
-        let text = fs::read_to_string(&path)?;
+    for path in files(&["README.md", "docs"])?.into_iter().filter(|path| path.ends_with(".md")) {
+        let text = read(&path)?;
         for word in text.split(|c: char| c.is_whitespace() || "`()\"'|,;".contains(c)) {
             let word = word.trim_start_matches("./").trim_end_matches(['.', ':']);
             let is_script = ["scripts/", "tests/"].iter().any(|dir| word.starts_with(dir));
             if is_script && word.ends_with(".sh") && !repository().join(word).is_file() {
-                findings.push(format!("{}: {word} does not exist", path.display()));
+                findings.push(format!("{path}: {word} does not exist"));
             }
         }
     }

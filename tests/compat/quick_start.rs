@@ -12,7 +12,7 @@ use tripod_test_support::{
 
 /// curl's exit code when `--max-time` expires.
 const CURL_TIMED_OUT: i32 = 28;
-/// Expected output substrings of the curl commands of the README and of `docs/usage.md`, in order.
+/// Expected output substrings of the curl commands of the README and of `docs/store.md`, in order.
 const CURL_RESPONSES: [&str; 11] = [
     "",
     "hello",
@@ -30,7 +30,7 @@ const CURL_RESPONSES: [&str; 11] = [
 #[test]
 fn readme_curl_commands_work() -> Result<()> {
     let read = |path| std::fs::read_to_string(tripod_test_support::binary::repository().join(path));
-    let readme = read("README.md")? + &read("docs/usage.md")?;
+    let readme = read("README.md")? + &read("docs/store.md")?;
     // Enable the Kubernetes API as the quick start does, because it restricts access to some keys.
     let server = Server::start(&["--orchestrator-listen=127.0.0.1:0"])?;
     let calls: Vec<&str> = readme.lines().filter(|line| line.starts_with("curl ")).collect();

@@ -1,4 +1,4 @@
-//! Model checks of promotion, fencing and failback. docs/promotion-model.md describes the models.
+//! Model checks of promotion, fencing and failback. docs/testing.md describes the models.
 //!
 //! Each model is checked twice: with all of its safety rules, where every property must hold, and
 //! once without each rule, where the checker must find a counterexample.

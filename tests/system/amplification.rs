@@ -2,7 +2,7 @@
 //!
 //! Attacks are generated from the OpenAPI schemas ([`objects`], [`history`]) and from the ports and
 //! protocols ([`connections`]). [`products`] combines objects. Each attack is measured on a real member with a limit of 1 GiB and a real agent,
-//! beside an innocent writer. CI runs a sample; see `docs/multi-tenancy.md` for the full run.
+//! beside an innocent writer. CI runs a sample; see `tests/system/README.md` for the full run.
 //!
 //! The costs include those of the innocent writer, and memory that an earlier attack has left to the
 //! allocator is not counted again.

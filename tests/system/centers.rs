@@ -124,7 +124,7 @@ impl CenterCluster {
     /// Waits until the remote site has caught up and confirms a write.
     fn wait_for_site_durability(&self) -> Result<()> {
         eventually_blocking("remote site confirms a write", TIMEOUT, || {
-            let response = self.run_documented("docs/site-durability.md", "curl --cacert")?;
+            let response = self.run_documented("docs/three-center.md", "curl --cacert")?;
             ensure!(response.contains(r#""durability":"SITE""#), "{response}");
             Ok(())
         })
@@ -160,7 +160,7 @@ fn check_remote_pause_and_recovery(cluster: &CenterCluster) -> Result<()> {
     let mut drill = cluster.command("center drill remote --fault pause --seconds 12");
     let mut drill = drill.stdout(Stdio::null()).spawn()?;
     eventually_blocking("an unconfirmed write", TIMEOUT, || {
-        let response = cluster.run_documented("docs/site-durability.md", "curl --cacert")?;
+        let response = cluster.run_documented("docs/three-center.md", "curl --cacert")?;
         ensure!(response.contains("the write has taken effect at revision"), "{response}");
         Ok(())
     })?;
@@ -170,7 +170,7 @@ fn check_remote_pause_and_recovery(cluster: &CenterCluster) -> Result<()> {
         Ok(())
     })?;
     // While the alarm is active, site-durable writes are rejected before they take effect.
-    let rejected = cluster.run_documented("docs/site-durability.md", "curl --cacert")?;
+    let rejected = cluster.run_documented("docs/three-center.md", "curl --cacert")?;
     ensure!(rejected.contains("the remote site is not confirming writes"), "{rejected}");
     cluster.run_ok("ctl put meanwhile here")?;
     ensure!(drill.wait()?.success(), "the drill failed");
@@ -292,7 +292,7 @@ fn check_restore_from_remote_center(cluster: &CenterCluster) -> Result<()> {
 /// As in etcd, the JSON gateway rejects client certificates with a common name when auth is
 /// enabled, so browsers get a certificate without one.
 fn check_browser_login(cluster: &CenterCluster) -> Result<()> {
-    cluster.run_documented("docs/status.md", "openssl pkcs12")?;
+    cluster.run_documented("docs/monitoring.md", "openssl pkcs12")?;
     let view = || -> Result<Value> {
         let output = Command::new("curl")
             .args(["-sS", "https://10.81.3.2:2379/ui/data", "--cacert", "ca.pem"])

@@ -186,7 +186,7 @@ impl Renderer {
     fn put_message(&self, out: &mut Vec<u8>, key: &[u8], stamp: Stamp) {
         encode_field(out, 1, key);
         out.push(2 << 3 | 2);
-        encode_varint(out, self.value_bytes);
+        prost::encoding::encode_varint(self.value_bytes as u64, out);
         let stamp = stamp.to_bytes();
         out.extend_from_slice(&stamp[..self.value_bytes.min(STAMP_BYTES)]);
         out.extend_from_slice(&self.filler);
@@ -274,16 +274,8 @@ fn append_all(out: &mut Vec<u8>, parts: &[&[u8]]) {
 /// Appends a length-delimited protobuf field. `number` must be below 16.
 pub(crate) fn encode_field(out: &mut Vec<u8>, number: u8, data: &[u8]) {
     out.push(number << 3 | 2);
-    encode_varint(out, data.len());
+    prost::encoding::encode_varint(data.len() as u64, out);
     out.extend_from_slice(data);
-}
-
-fn encode_varint(out: &mut Vec<u8>, mut value: usize) {
-    while value >= 0x80 {
-        out.push(u8::try_from(value & 0x7f).expect("seven bits") | 0x80);
-        value >>= 7;
-    }
-    out.push(u8::try_from(value).expect("below 128"));
 }
 
 #[cfg(test)]

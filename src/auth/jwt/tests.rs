@@ -1,5 +1,7 @@
 use std::time::Duration;
 
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+
 use super::*;
 
 const RSA8: &[u8] = include_bytes!("testdata/rsa8.pem");

@@ -5,7 +5,7 @@
 //! 2. The leader [replaces](lost_entry) its ID with a new one, which votes only once it has caught up.
 //! 3. The member [finds that ID](new_entry) in the leader's report, and joins with it.
 //!
-//! See `docs/decisions/0032-self-repair.md` for the arguments.
+//! See `docs/design.md#repair` for the arguments.
 
 use super::promotion::Sites;
 use crate::centers::protocol::{MemberReport, MembershipEntry, Phase, Primary};

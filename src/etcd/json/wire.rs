@@ -1,5 +1,7 @@
 //! The subset of the protobuf wire format that the transcoder needs.
 
+use prost::encoding;
+
 use super::encode::WireError;
 
 /// Wire type of numbers, bools and enums.
@@ -13,17 +15,13 @@ const FIXED32: u64 = 5;
 const VARINT_BYTES_MAX: usize = 10;
 
 /// Appends `value` as a varint.
-pub(super) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        out.push(low_byte(value) | 0x80);
-        value >>= 7;
-    }
-    out.push(low_byte(value));
+pub(super) fn put_varint(out: &mut Vec<u8>, value: u64) {
+    encoding::encode_varint(value, out);
 }
 
 /// Returns the encoded length of `value` as a varint.
 pub(super) fn varint_len(value: usize) -> usize {
-    (usize::BITS - (value | 1).leading_zeros()).div_ceil(7) as usize
+    encoding::encoded_len_varint(value as u64)
 }
 
 /// Opens a length-delimited record, reserving a prefix for an estimated length of `hint`. Pass the
@@ -51,15 +49,8 @@ pub(super) fn close(out: &mut Vec<u8>, slot: &LengthSlot, move_budget: &mut usiz
     let content = slot.offset + slot.reserved;
     let length = out.len() - content;
     let mut prefix = [0; VARINT_BYTES_MAX];
-    let mut used = 0;
-    let mut rest = length;
-    while rest >= 0x80 {
-        prefix[used] = low_byte(rest as u64) | 0x80;
-        rest >>= 7;
-        used += 1;
-    }
-    prefix[used] = low_byte(rest as u64);
-    used += 1;
+    encoding::encode_varint(length as u64, &mut &mut prefix[..]);
+    let used = varint_len(length);
     if used == slot.reserved {
         out[slot.offset..content].copy_from_slice(&prefix[..used]);
     } else if length > *move_budget && used < slot.reserved && slot.reserved <= VARINT_BYTES_MAX {
@@ -71,11 +62,6 @@ pub(super) fn close(out: &mut Vec<u8>, slot: &LengthSlot, move_budget: &mut usiz
         *move_budget = move_budget.saturating_sub(length);
         out.splice(slot.offset..content, prefix[..used].iter().copied());
     }
-}
-
-#[expect(clippy::cast_possible_truncation, reason = "truncation is intended")]
-fn low_byte(value: u64) -> u8 {
-    value as u8
 }
 
 /// An encoded field value.
@@ -108,15 +94,7 @@ pub(super) fn take_field<'a>(wire: &mut &'a [u8]) -> Result<Option<(u64, Value<'
 
 /// Consumes a varint.
 pub(super) fn take_varint(wire: &mut &[u8]) -> Result<u64, WireError> {
-    let mut value = 0_u64;
-    for (position, byte) in wire.iter().take(VARINT_BYTES_MAX).enumerate() {
-        value |= u64::from(byte & 0x7f) << (7 * position);
-        if byte & 0x80 == 0 {
-            *wire = &wire[position + 1..];
-            return Ok(value);
-        }
-    }
-    Err(WireError::Truncated)
+    encoding::decode_varint(wire).map_err(|_| WireError::Truncated)
 }
 
 fn take_bytes<'a>(wire: &mut &'a [u8], length: u64) -> Result<&'a [u8], WireError> {

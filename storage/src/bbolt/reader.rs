@@ -162,11 +162,6 @@ impl<S: Source> Reader<S> {
         self.meta.pages.saturating_mul(self.meta.page_bytes as u64)
     }
 
-    /// Returns the underlying source.
-    pub fn into_source(self) -> S {
-        self.source
-    }
-
     /// Visits all buckets and their pairs in order, until `visitor` returns false.
     ///
     /// # Errors

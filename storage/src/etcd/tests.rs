@@ -159,7 +159,7 @@ fn detaches_key_from_missing_lease() {
         .walk(|item| {
             match item {
                 crate::bbolt::Item::Bucket(name) => {
-                    in_leases = name == bucket::LEASE;
+                    in_leases = name == crate::etcd_wire::bucket::LEASE;
                     writer.bucket(name)?;
                 }
                 crate::bbolt::Item::Pair(key, value) if !in_leases => writer.put(key, value)?,
@@ -247,7 +247,7 @@ fn rejects_malformed_rows() {
 fn accepts_compaction_at_0_and_rejects_duplicate_revision() {
     let change = ChangeRef { key: b"k", create_revision: 2, version: 1, ..ChangeRef::default() };
     let mut value = Vec::new();
-    wire::put_change(&mut value, &ChangeRef { rev: Rev { main: 2, sub: 0 }, ..change });
+    crate::etcd_wire::put_change(&mut value, &ChangeRef { rev: Rev { main: 2, sub: 0 }, ..change });
     let rev = b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0";
     let import = |keys: &[&[u8]]| {
         let mut writer = Writer::new(Cursor::new(Vec::new())).unwrap();

@@ -274,13 +274,6 @@ impl Lessor {
         all.sort_unstable();
         all.into_iter().map(|(_, id)| id).collect()
     }
-
-    /// Returns the next time at which [`Lessor::expired`] or [`Lessor::checkpoints_due`] has work.
-    #[must_use]
-    pub fn next_due_ms(&self) -> Option<u64> {
-        let first = |set: &BTreeSet<(u64, LeaseId)>| set.first().map(|&(time_ms, _)| time_ms);
-        first(&self.by_due).into_iter().chain(first(&self.by_checkpoint)).min()
-    }
 }
 
 fn secs_to_ms(seconds: i64) -> u64 {

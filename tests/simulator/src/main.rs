@@ -1,7 +1,7 @@
 //! Runs whole Tripod clusters on a simulated operating system, and searches for faults.
 //!
 //! One seed decides the topology, the settings, the workload, the faults and the order in which
-//! threads run. See `docs/reliability.md`.
+//! threads run. See `docs/testing.md`.
 //!
 //! | module | contents |
 //! |---|---|

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs pods with each CNI plugin chain, and compares what works with the table in docs/cni.md. Requires root."""
+"""Runs pods with each CNI plugin chain, and compares what works with the table in tests/system/nodes/cni.md. Requires root."""
 
 import json
 import pathlib
@@ -12,7 +12,7 @@ from lab import LAN_IP, NODES, wait_for
 from networking import pod, policy, responder, selecting, service, tenant
 from tools import assert_contains, assert_equal
 
-DOCUMENT = (pathlib.Path(__file__).parents[3] / "docs/cni.md").read_text()
+DOCUMENT = (pathlib.Path(__file__).parents[3] / "tests/system/nodes/cni.md").read_text()
 # The document's example: `bridge` with `portmap` and `bandwidth`.
 BRIDGE = re.search(r"```json\n(.*?)```", DOCUMENT, re.S)[1]
 PTP = BRIDGE.replace('"type": "bridge"', '"type": "ptp"').replace('"type": "host-local"', '"type": "host-local", "routes": [{"dst": "0.0.0.0/0"}]')

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Attempts a violation of each of the eight isolation dimensions of docs/isolation.md on real nodes. Requires root.
+"""Attempts a violation of each of the eight isolation dimensions of tests/system/README.md on real nodes. Requires root.
 
 Each check has a control, which shows that the attempt succeeds without the protection.
 """

@@ -4,7 +4,7 @@
   tests/system/nodes/kubelet.py --tripod target/debug/tripod --kubectl target/tools/kubectl/bin/kubectl \\
     --client target/tools/kube-apiserver/bin/kubelet [CHECK...]
 
-The steps are those of docs/kubelet.md.
+The steps are those of docs/kubernetes/nodes.md.
 """
 
 import json

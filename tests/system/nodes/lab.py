@@ -197,7 +197,7 @@ class Lab:
             *flags_for(self.member_flags, name))
 
     def _token(self):
-        """Returns a token that is only authorized to add nodes, as described in docs/orchestrator.md."""
+        """Returns a token that is only authorized to add nodes, as described in docs/kubernetes/nodes.md."""
         wait_for(lambda: self.kubectl("get", "namespace", "kube-system"), "the kube-system namespace")
         self.kubectl("create", "serviceaccount", "adder", "--namespace=kube-system")
         requests = "certificatesigningrequests,certificatesigningrequests/nodeclient"

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Checks the nine network principles of docs/cni.md on the default network, across two centers. Requires root.
+"""Checks the nine network principles of tests/system/nodes/cni.md on the default network, across two centers. Requires root.
 
 The nodes n1 and n2 share a subnet. s1 is in another center, behind a router that has no route to pods.
 """

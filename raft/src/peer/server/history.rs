@@ -250,7 +250,7 @@ impl PeerServer {
                 tracing::warn!(
                     %committed,
                     "cannot check that the snapshot has this member's committed entries; keeping a \
-                     copy of its data (docs/runbooks/diverged-member.md)"
+                     copy of its data"
                 );
                 if let Some(keep) = self.keep_data.get()
                     && let Err(error) = keep().await

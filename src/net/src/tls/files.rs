@@ -19,14 +19,6 @@ use super::Error;
 
 /// Maximum file size, far above that of any real file.
 const FILE_BYTES_MAX: u64 = 16 << 20;
-/// Locations of the system CA bundle. The first that exists is used.
-const SYSTEM_CA_BUNDLES: [&str; 5] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
 
 /// The line of a CA bundle after which the CAs are not trusted between peers.
 pub const CLIENTS_ONLY: &str = "# For clients only\n";
@@ -149,15 +141,13 @@ pub(super) fn is_ca(certificate: &CertificateDer<'_>) -> bool {
     parsed.version() == X509Version::V1 || parsed.is_ca() && may_sign
 }
 
-/// Loads the system's root CAs.
+/// Loads the system's root CAs, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`.
 pub(super) fn system_root_store() -> Result<RootCertStore, Error> {
-    let bundle = SYSTEM_CA_BUNDLES.iter().map(PathBuf::from).find(|path| path.is_file());
-    let Some(path) = bundle else {
-        let text = "no system CA bundle found; specify a CA file";
-        return Err(Error::Settings(text.to_owned()));
-    };
     let mut store = RootCertStore::empty();
     // Skip unparsable certificates, which are common in system bundles.
-    store.add_parsable_certificates(Files::DISK.certificates(&path)?);
+    store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    if store.is_empty() {
+        return Err(Error::Settings("no system CA bundle found; specify a CA file".to_owned()));
+    }
     Ok(store)
 }

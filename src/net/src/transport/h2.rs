@@ -16,6 +16,7 @@ mod calls;
 mod core;
 mod driver;
 mod frame;
+#[cfg(any(test, feature = "testing"))]
 mod fuzz;
 mod grpc;
 mod head;
@@ -30,4 +31,5 @@ mod tests;
 pub use budget::StreamBudget;
 pub(crate) use driver::serve;
 pub(crate) use frame::PREFACE;
+#[cfg(any(test, feature = "testing"))]
 pub use fuzz::fuzz_connection;

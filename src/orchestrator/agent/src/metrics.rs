@@ -3,15 +3,12 @@
 
 pub(crate) mod server;
 
-use std::{
-    collections::BTreeMap,
-    fmt::{Display, Write as _},
-    time::Duration,
-};
+use std::{collections::BTreeMap, fmt::Display, time::Duration};
 
 use k8s_openapi::api::core::v1::ObjectReference;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
+use tripod_common::prometheus;
 use tripod_kube_api::time;
 
 use crate::{
@@ -44,14 +41,11 @@ struct Exposition(BTreeMap<String, String>);
 impl Exposition {
     fn add(&mut self, name: &str, labels: &[(&str, &str)], value: impl Display) {
         let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
-        let family = self.0.entry(name.to_owned());
-        let text = family.or_insert_with(|| format!("# TYPE {name} {kind}\n"));
-        let label = |(name, value): &(&str, &str)| {
-            let value = value.replace('\\', r"\\").replace('"', r#"\""#).replace('\n', r"\n");
-            format!("{name}=\"{value}\"")
-        };
-        let labels = labels.iter().map(label).collect::<Vec<_>>().join(",");
-        let _ = writeln!(text, "{name}{{{labels}}} {value}");
+        let text = self.0.entry(name.to_owned()).or_default();
+        if text.is_empty() {
+            prometheus::family(text, name, kind, "");
+        }
+        prometheus::sample(text, name, &prometheus::labels(labels.iter().copied()), value);
     }
 
     fn finish(self) -> String {

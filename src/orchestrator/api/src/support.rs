@@ -1,7 +1,7 @@
 //! Which fields of pods and Services have an effect.
 //!
 //! One table classifies every field. The API server derives its warnings from it, the agent refuses
-//! pods by it, and `docs/field-support.md` is generated from it.
+//! pods by it, and `docs/kubernetes/support.md` is generated from it.
 
 mod table;
 #[cfg(test)]

@@ -24,6 +24,7 @@ use ring::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
+use tripod_common::jwt::{self, Verifier};
 
 use self::rotation::{Phase, Successor};
 
@@ -440,10 +441,8 @@ fn key_id(pair: &EcdsaKeyPair) -> String {
 }
 
 fn is_signed_by(pair: &EcdsaKeyPair, token: &str) -> bool {
-    let Some((text, signature)) = token.rsplit_once('.') else { return false };
-    let public = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, pair.public_key().as_ref());
-    let signature = URL_SAFE_NO_PAD.decode(signature);
-    signature.is_ok_and(|signature| public.verify(text.as_bytes(), &signature).is_ok())
+    let public = pair.public_key().as_ref().to_vec();
+    Verifier::Public(UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, public)).has_signed(token)
 }
 
 impl TokenKey {
@@ -505,12 +504,8 @@ impl TokenKey {
             payload["jti"] = claims.id.as_str().into();
         }
         let header = json!({ "alg": "ES256", "kid": self.id(), "typ": "JWT" });
-        let header = URL_SAFE_NO_PAD.encode(header.to_string());
-        let text = format!("{header}.{}", URL_SAFE_NO_PAD.encode(payload.to_string()));
-        let signature = self.pair.sign(&SystemRandom::new(), text.as_bytes());
-        let signature = signature
-            .map_err(|_| "failed to sign token: system random number generator is unavailable")?;
-        Ok(format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature)))
+        jwt::encode(&header, &payload, |text| self.pair.sign(&SystemRandom::new(), text).ok())
+            .ok_or("failed to sign token: system random number generator is unavailable")
     }
 
     /// Returns the claims if the signature is valid and the token has not expired. The caller must
@@ -523,9 +518,7 @@ impl TokenKey {
 
     /// Returns what an unexpired token claims. Anybody may have written it.
     pub(crate) fn unverified_claims(token: &str, now: i64) -> Option<Claims> {
-        let (text, _) = token.rsplit_once('.')?;
-        let payload: Value =
-            serde_json::from_slice(&URL_SAFE_NO_PAD.decode(text.split_once('.')?.1).ok()?).ok()?;
+        let payload: Value = jwt::claims(token)?;
         let expires_at = payload["exp"].as_i64()?;
         let audiences: Vec<String> = payload["aud"]
             .as_array()?

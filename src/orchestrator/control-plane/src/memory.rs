@@ -2,7 +2,7 @@
 //!
 //! The measure is the resident memory of the whole process, so it includes what nobody thought of
 //! counting. The control plane gives way before the limit is reached, and leaves the rest to the
-//! store. See `docs/multi-tenancy.md`.
+//! store. See `docs/kubernetes/tenants.md`.
 //!
 //! That takes a decision between two steps of work. One step can allocate any amount, and cannot be
 //! made to fail, so [`Memory::brake`] stops its thread inside the allocator instead.

@@ -6,7 +6,6 @@
 
 use std::{
     collections::BTreeMap,
-    fmt::Write as _,
     sync::{
         Arc,
         atomic::{AtomicI64, AtomicU64, Ordering::Relaxed},
@@ -15,6 +14,7 @@ use std::{
 };
 
 use parking_lot::RwLock;
+use tripod_common::prometheus;
 
 /// Maximum number of label combinations per family. Further ones are recorded as `other`.
 pub(crate) const SERIES_MAX: usize = 2000;
@@ -43,19 +43,7 @@ impl<const N: usize> Family<N> {
 
     /// Formats the label pairs, such as `code="200",verb="GET"`.
     fn label_text(&self, values: [&str; N]) -> String {
-        let mut text = String::with_capacity(128);
-        for (name, value) in self.labels.iter().zip(values) {
-            text.extend([if text.is_empty() { "" } else { "," }, name, "=\""]);
-            for character in value.chars() {
-                match character {
-                    '\n' => text.push_str("\\n"),
-                    '"' | '\\' => text.extend(['\\', character]),
-                    _ => text.push(character),
-                }
-            }
-            text.push('"');
-        }
-        text
+        prometheus::labels(self.labels.into_iter().zip(values))
     }
 }
 
@@ -129,18 +117,11 @@ trait Series: Clone + Default {
     fn render(&self, name: &str, labels: &str, out: &mut String);
 }
 
-fn sample(name: &str, labels: &str, value: impl std::fmt::Display, out: &mut String) {
-    let _ = match labels {
-        "" => writeln!(out, "{name} {value}"),
-        _ => writeln!(out, "{name}{{{labels}}} {value}"),
-    };
-}
-
 impl Series for Counter {
     const TYPE: &str = "counter";
 
     fn render(&self, name: &str, labels: &str, out: &mut String) {
-        sample(name, labels, self.get(), out);
+        prometheus::sample(out, name, labels, self.get());
     }
 }
 
@@ -148,7 +129,7 @@ impl Series for Gauge {
     const TYPE: &str = "gauge";
 
     fn render(&self, name: &str, labels: &str, out: &mut String) {
-        sample(name, labels, self.get(), out);
+        prometheus::sample(out, name, labels, self.get());
     }
 }
 
@@ -156,16 +137,10 @@ impl Series for Histogram {
     const TYPE: &str = "histogram";
 
     fn render(&self, name: &str, labels: &str, out: &mut String) {
-        let separator = if labels.is_empty() { "" } else { "," };
-        let bounds = LATENCY_BUCKETS.iter().map(f64::to_string).chain(["+Inf".to_owned()]);
-        let mut total = 0;
-        for (bound, count) in bounds.zip(&self.0.counts) {
-            total += count.load(Relaxed);
-            let _ = writeln!(out, "{name}_bucket{{{labels}{separator}le=\"{bound}\"}} {total}");
-        }
+        let bounds = LATENCY_BUCKETS.into_iter().chain([f64::INFINITY]);
+        let buckets = bounds.zip(self.0.counts.iter().map(|count| count.load(Relaxed)));
         let sum = Duration::from_micros(self.0.sum_us.load(Relaxed));
-        sample(&format!("{name}_sum"), labels, sum.as_secs_f64(), out);
-        sample(&format!("{name}_count"), labels, total, out);
+        prometheus::histogram(out, name, labels, buckets, sum.as_secs_f64());
     }
 }
 
@@ -192,7 +167,7 @@ impl<S: Series> Families<S> {
 
     fn render(&self, out: &mut String) {
         for (name, (help, all)) in self.0.read().iter() {
-            let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {}", S::TYPE);
+            prometheus::family(out, name, S::TYPE, help);
             for (labels, series) in all {
                 series.render(name, labels, out);
             }

@@ -268,18 +268,6 @@ pub fn bind(pod: &mut Value, node: &str, now: i64) {
     );
 }
 
-/// Returns the object without the fields that the server changes on every write, for comparisons.
-#[must_use]
-pub fn without_server_fields(object: &Value) -> Map<String, Value> {
-    let mut rest = object.as_object().cloned().unwrap_or_default();
-    if let Some(meta) = rest.get_mut("metadata").and_then(Value::as_object_mut) {
-        for field in ["resourceVersion", "managedFields", "generation"] {
-            meta.remove(field);
-        }
-    }
-    rest
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

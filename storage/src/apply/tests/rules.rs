@@ -376,11 +376,11 @@ fn checkpoint_sets_remaining_ttl_and_zero_resets_it() {
     machine.apply_ok(Command::LeaseGrant { id: 1, ttl_s: 600 });
     let checkpoint = |remaining_s| Command::LeaseCheckpoint { remaining_s, term: 1 };
     machine.apply_ok(checkpoint(vec![(1, 300), (2, 5)]));
-    let lease = LeaseInfo { id: 1, ttl_s: 600, remaining_s: 300 };
+    let lease = crate::lease::LeaseInfo { id: 1, ttl_s: 600, remaining_s: 300 };
     assert_eq!(machine.lease(1), Some(lease.clone()));
     assert_eq!(machine.lease(2), None);
     machine.apply_ok(checkpoint(vec![(1, 0)]));
-    assert_eq!(machine.lease(1), Some(LeaseInfo { remaining_s: 600, ..lease }));
+    assert_eq!(machine.lease(1), Some(crate::lease::LeaseInfo { remaining_s: 600, ..lease }));
 }
 
 #[test]

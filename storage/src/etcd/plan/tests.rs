@@ -12,7 +12,7 @@ use crate::{
     auth::AuthChange,
     bbolt::Reader,
     command::{AlarmKind, Compact, DeleteRange, Put, Range, Txn, TxnOp},
-    etcd::{read_auth, read_compact_revision, tests::backup_bytes},
+    etcd::{AuthTables, read_auth, read_compact_revision, tests::backup_bytes},
     migration::*,
     types::KeyRange,
 };

@@ -1,4 +1,4 @@
-//! Attacks in the peer protocol, whose layouts are in `raft/src/peer/wire.rs`.
+//! Attacks in the peer protocol, whose layouts are in `raft/src/wire.rs`.
 
 use std::time::Duration;
 

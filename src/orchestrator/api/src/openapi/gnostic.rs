@@ -15,12 +15,8 @@ const LENGTH_DELIMITED: usize = 2;
 struct Message(Vec<u8>);
 
 impl Message {
-    fn varint(&mut self, mut value: usize) {
-        while value >= 0x80 {
-            self.0.push(value.to_le_bytes()[0] | 0x80);
-            value >>= 7;
-        }
-        self.0.push(value.to_le_bytes()[0]);
+    fn varint(&mut self, value: usize) {
+        prost::encoding::encode_varint(value as u64, &mut self.0);
     }
 
     fn bytes(mut self, number: usize, bytes: &[u8]) -> Self {

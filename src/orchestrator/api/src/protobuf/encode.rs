@@ -19,12 +19,8 @@ use crate::{
 struct Writer(Vec<u8>);
 
 impl Writer {
-    fn varint(&mut self, mut value: u64) {
-        while value >= 0x80 {
-            self.0.push(value.to_le_bytes()[0] | 0x80);
-            value >>= 7;
-        }
-        self.0.push(value.to_le_bytes()[0]);
+    fn varint(&mut self, value: u64) {
+        prost::encoding::encode_varint(value, &mut self.0);
     }
 
     fn integer(&mut self, number: u32, value: i64) {

@@ -60,7 +60,7 @@ fn documentation_matches_the_table() {
             writeln!(tables, "{}{note}", list(row)).unwrap();
         }
     }
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/field-support.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/kubernetes/support.md");
     let actual = std::fs::read_to_string(path).unwrap();
     let expected = actual.split("\n## ").next().unwrap().to_owned() + &tables;
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {

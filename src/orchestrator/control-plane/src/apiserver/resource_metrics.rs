@@ -8,6 +8,7 @@
 use std::{fmt::Write as _, sync::Arc};
 
 use serde_json::{Map, Value, json};
+use tripod_common::prometheus;
 use tripod_kube_api::{catalog::Catalog, quantity::Quantity, status::Status, time, usage::Usage};
 
 use super::{
@@ -225,7 +226,7 @@ impl ApiServer {
         let text: String =
             levels.into_iter().flat_map(|series| [series.cpu, series.memory]).collect();
         Reply::new(Content::Bytes {
-            content_type: "text/plain; version=0.0.4; charset=utf-8",
+            content_type: prometheus::CONTENT_TYPE,
             bytes: text.into(),
             is_gzipped: false,
         })
@@ -245,9 +246,9 @@ const MEMORY_SUFFIX: &str = "memory_working_set_bytes";
 impl Series {
     fn new(level: &'static str) -> Self {
         let header = |suffix: &str, help: &str, kind: &str| {
-            format!(
-                "# HELP {level}_{suffix} {help} of the {level}.\n# TYPE {level}_{suffix} {kind}\n"
-            )
+            let (mut text, help) = (String::new(), format!("{help} of the {level}."));
+            prometheus::family(&mut text, &format!("{level}_{suffix}"), kind, &help);
+            text
         };
         let cpu = header(CPU_SUFFIX, "CPU time in seconds", "counter");
         Self { level, cpu, memory: header(MEMORY_SUFFIX, "Working set in bytes", "gauge") }
@@ -260,18 +261,18 @@ impl Series {
         usage: Usage,
         timestamp_s: u32,
     ) {
-        // A container's name comes from its node, which must not be able to forge other series.
-        let is_plain = |ch: &char| ch.is_ascii_alphanumeric() || "-.".contains(*ch);
-        let label = |(name, value): (&str, &str)| {
-            format!("{name}=\"{}\"", value.chars().filter(is_plain).collect::<String>())
-        };
-        let labels = labels.into_iter().map(label).collect::<Vec<_>>().join(",");
-        let labels = if labels.is_empty() { labels } else { format!("{{{labels}}}") };
+        let labels = prometheus::labels(labels);
         let (level, at_ms) = (self.level, u64::from(timestamp_s) * 1000);
         let (seconds, nanos) =
             (usage.cpu_total_ns / 1_000_000_000, usage.cpu_total_ns % 1_000_000_000);
-        let _ = writeln!(self.cpu, "{level}_{CPU_SUFFIX}{labels} {seconds}.{nanos:09} {at_ms}");
-        let _ =
-            writeln!(self.memory, "{level}_{MEMORY_SUFFIX}{labels} {} {at_ms}", usage.memory_bytes);
+        let cpu = format!("{seconds}.{nanos:09} {at_ms}");
+        prometheus::sample(&mut self.cpu, format_args!("{level}_{CPU_SUFFIX}"), &labels, cpu);
+        let memory = format!("{} {at_ms}", usage.memory_bytes);
+        prometheus::sample(
+            &mut self.memory,
+            format_args!("{level}_{MEMORY_SUFFIX}"),
+            &labels,
+            memory,
+        );
     }
 }

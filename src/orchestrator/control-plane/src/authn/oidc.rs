@@ -8,18 +8,15 @@
 
 use std::time::Duration;
 
-use base64::{
-    Engine as _,
-    engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
-};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use hyper::Request;
-use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
 use serde_json::{Value, json};
 use tokio::{
     sync::{Notify, watch},
     time::{sleep, timeout},
 };
+use tripod_common::jwt::{self, Algorithm, Verifier};
 use tripod_kube_api::meta::{items, text};
 
 use super::{User, config::Provider};
@@ -39,6 +36,8 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 const KEY_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Maximum number of keys. A token without a key ID is checked against each.
 const KEYS_MAX: usize = 32;
+/// No longer token fits into a request's headers.
+const TOKEN_BYTES_MAX: usize = 64 << 10;
 
 /// A provider and its current keys.
 #[derive(Debug)]
@@ -116,12 +115,13 @@ impl Oidc {
         token: &str,
         env: &(dyn Environment + 'static),
     ) -> Option<User> {
-        let (signed, signature) = token.rsplit_once('.').filter(|_| !providers.is_empty())?;
-        let (header, claims) = signed.split_once('.')?;
+        if providers.is_empty() || token.len() > TOKEN_BYTES_MAX {
+            return None;
+        }
         let (oidc, algorithm, key_id) = {
-            let header = decode(header)?;
+            let header: Value = jwt::header(token)?;
             // Tokens of other issuers, such as expired ones of service accounts, cause no fetch.
-            let issuer = decode(claims)?.get_mut("iss")?.take();
+            let issuer = jwt::claims::<Value>(token)?.get_mut("iss")?.take();
             let oidc = providers.iter().find(|it| issuer == it.provider.issuer.url);
             let Some(oidc) = oidc.filter(|_| header["crit"].is_null()) else {
                 let issuer = format!("{:.200}", issuer.as_str().unwrap_or_default());
@@ -133,10 +133,11 @@ impl Oidc {
             };
             (oidc, text(&header, "alg").to_owned(), text(&header, "kid").to_owned())
         };
-        let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
         let is_signed = |keys: &[Value]| {
-            let mut keys = keys.iter().filter(|key| key_id.is_empty() || key["kid"] == key_id);
-            keys.any(|key| verify(key, &algorithm, signed.as_bytes(), &signature).is_some())
+            keys.iter()
+                .filter(|key| key_id.is_empty() || key["kid"] == key_id)
+                .filter_map(|key| Verifier::from_web_key(key, Algorithm::from_name(&algorithm)?))
+                .any(|key| key.has_signed(token))
         };
         let mut keys = oidc.keys.subscribe();
         let user = if !algorithms.is_empty() && !algorithms.contains(&algorithm) {
@@ -144,7 +145,7 @@ impl Oidc {
         } else if is_signed(&keys.borrow())
             || oidc.refresh(&mut keys).await && is_signed(&keys.borrow())
         {
-            oidc.provider.user(&decode(claims)?, env.unix_time().as_secs_f64())
+            oidc.provider.user(&jwt::claims(token)?, env.unix_time().as_secs_f64())
         } else if keys.borrow().is_empty() {
             Err("the provider's keys have not been fetched".to_owned())
         } else {
@@ -158,35 +159,4 @@ impl Oidc {
         self.fetch_requested.notify_one();
         timeout(KEY_WAIT_MAX, keys.changed()).await.is_ok()
     }
-}
-
-/// Decodes the header or the claims of a JWT.
-fn decode(part: &str) -> Option<Value> {
-    // No longer token fits into a request's headers.
-    const BYTES_MAX: usize = 64 << 10;
-    let part = Some(part).filter(|part| part.len() <= BYTES_MAX)?;
-    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).ok()?).ok()
-}
-
-/// Verifies a signature with a JSON Web Key. Source: RFC 7518, sections 3 and 6.
-fn verify(key: &Value, algorithm: &str, message: &[u8], signature: &[u8]) -> Option<()> {
-    let bytes = |name: &str| URL_SAFE_NO_PAD.decode(key[name].as_str()?.trim_end_matches('=')).ok();
-    let curve = |parameters: &'static signature::EcdsaVerificationAlgorithm| {
-        let uncompressed = [vec![4], bytes("x")?, bytes("y")?].concat();
-        UnparsedPublicKey::new(parameters, uncompressed).verify(message, signature).ok()
-    };
-    let parameters = match algorithm {
-        "ES256" => return curve(&signature::ECDSA_P256_SHA256_FIXED),
-        "ES384" => return curve(&signature::ECDSA_P384_SHA384_FIXED),
-        "RS256" => &signature::RSA_PKCS1_2048_8192_SHA256,
-        "RS384" => &signature::RSA_PKCS1_2048_8192_SHA384,
-        "RS512" => &signature::RSA_PKCS1_2048_8192_SHA512,
-        "PS256" => &signature::RSA_PSS_2048_8192_SHA256,
-        "PS384" => &signature::RSA_PSS_2048_8192_SHA384,
-        "PS512" => &signature::RSA_PSS_2048_8192_SHA512,
-        _ => return None,
-    };
-    // Some providers keep the sign byte of the modulus.
-    let n: Vec<u8> = bytes("n")?.into_iter().skip_while(|byte| *byte == 0).collect();
-    RsaPublicKeyComponents { n, e: bytes("e")? }.verify(parameters, message, signature).ok()
 }

@@ -2,7 +2,6 @@
 
 use std::{fs, path::Path};
 
-use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use k8s_openapi::api::{
     authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec},
     core::v1::{
@@ -11,6 +10,7 @@ use k8s_openapi::api::{
     },
 };
 use kube::api::PostParams;
+use tripod_common::jwt;
 
 use super::{
     atomic_writer::{FileData, Files, normalize},
@@ -210,9 +210,7 @@ struct Lifetime {
 
 /// Returns whether `token` is from the key that signs now, or that key is not known.
 fn has_current_key(agent: &AgentContext, token: &str) -> bool {
-    let header = URL_SAFE_NO_PAD.decode(token.split('.').next().unwrap_or_default());
-    let header: serde_json::Value =
-        serde_json::from_slice(&header.unwrap_or_default()).unwrap_or_default();
+    let header: serde_json::Value = jwt::header(token).unwrap_or_default();
     let current = agent.credentials.token_key_id.borrow();
     current.is_empty() || header["kid"] == current.as_str()
 }
@@ -227,9 +225,7 @@ async fn token(
 ) -> Result<String, String> {
     if let Ok(token) = fs::read_to_string(token_path)
         && has_current_key(agent, &token)
-        && let Some(claims) = token.split('.').nth(1)
-        && let Ok(claims) = URL_SAFE_NO_PAD.decode(claims)
-        && let Ok(Lifetime { iat: issued, exp }) = serde_json::from_slice(&claims)
+        && let Some(Lifetime { iat: issued, exp }) = jwt::claims(&token)
         // A default token outlives the lifetime that it was requested with.
         && let expires = exp.min(issued.saturating_add(source.expiration_seconds.unwrap_or(i64::MAX)))
         && (expires - crate::client::now()) * 100 > (expires - issued) * TOKEN_REFRESH_PERCENT
