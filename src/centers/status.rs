@@ -1,14 +1,17 @@
 //! Turns member reports into the cluster's health, its problems and the next command to run.
 //!
 //! `tripod center status` and `/ui` both display this result. What cannot be known from the reports
-//! is reported as unknown, never estimated.
+//! is reported as unknown, never estimated. Each problem is a rule in `table`.
 //!
 //! Pure: no clock or I/O.
 
 mod advice;
 mod certificates;
+mod evidence;
 mod links;
-mod problems;
+mod problem;
+mod rule;
+mod table;
 #[cfg(test)]
 mod tests;
 mod upgrade;
@@ -27,7 +30,7 @@ pub use self::{
     advice::NextStep,
     certificates::{CertificateWarning, EXPIRY_WARNING_S, OPERATOR_CERTIFICATE, TrustedCa},
     links::{Link, LinkState},
-    problems::{Problem, ProblemKind},
+    problem::{Problem, ProblemKind},
     upgrade::Upgrade,
 };
 use super::protocol::{Build, MemberReport};
@@ -246,14 +249,7 @@ pub struct SiteRpo {
 #[must_use]
 pub fn assess(observations: &Observations) -> Assessment {
     let view = View::new(observations);
-    let certificate_warnings = certificates::warnings(observations);
-    let mut problems = problems::find(&view);
-    let advice = advice::next_step(&view, &problems);
-    let advice = advice.filter(|_| !certificates::is_locked_out(&certificate_warnings));
-    let kubernetes = problems::kubernetes(&view);
-    let last_resort = kubernetes.first().map(|problem| advice::repair_kubernetes(problem.kind));
-    problems.extend(kubernetes);
-    problems.extend(certificates::problems(&certificate_warnings));
+    let (problems, next) = table::evaluate(&view);
     let health = if problems.iter().any(|problem| problem.kind == ProblemKind::SplitBrain) {
         Health::SplitBrain
     } else if view.leader.is_none() {
@@ -277,9 +273,9 @@ pub fn assess(observations: &Observations) -> Assessment {
         upgrade: upgrade::assess(&view),
         links: links::between_centers(&view),
         rpo: rpo(&view),
-        next: advice.or_else(|| certificates::next_step(&certificate_warnings)).or(last_resort),
+        next,
         trusted_cas: certificates::trusted_cas(observations),
-        certificate_warnings,
+        certificate_warnings: view.certificate_warnings,
         problems,
         members: view.members,
     }

@@ -23,7 +23,7 @@ use crate::centers::{
 };
 
 /// Upper bound of the time to an election, in election timeouts; the lower bound is 1. openraft
-/// waits for the old leader's lease to expire and then for a random delay (docs/decisions/0013).
+/// waits for the old leader's lease to expire and then for a random delay.
 const ELECTION_TIMEOUTS_MAX: f64 = 1.4;
 /// How long proposals forwarded to a failed leader wait for its successor, in election timeouts.
 const FAILOVER_GRACE: f64 = 0.2;

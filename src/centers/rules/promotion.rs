@@ -8,7 +8,7 @@
 //!    members persist that choice ([`Promise::accept`]).
 //! 3. *Activate.* The voters continue that log in a new cluster.
 //!
-//! See `docs/decisions/0020-site-promotion.md` for the arguments.
+//! See `docs/design.md#promotion` for the arguments.
 
 use std::cmp::Reverse;
 

@@ -5,7 +5,7 @@
 //! 2. The leader [replaces](lost_entry) its ID with a new one, which votes only once it has caught up.
 //! 3. The member [finds that ID](new_entry) in the leader's report, and joins with it.
 //!
-//! See `docs/decisions/0032-self-repair.md` for the arguments.
+//! See `docs/design.md#repair` for the arguments.
 
 use super::promotion::Sites;
 use crate::centers::protocol::{MemberReport, MembershipEntry, Phase, Primary};
@@ -16,7 +16,7 @@ pub enum Obstacle {
     /// The others cannot change the membership.
     #[error(
         "it rejoins once the other members have a quorum; start them or, if most have lost their \
-         data, see docs/runbooks/restore.md"
+         data, restore a snapshot or a backup with 'tripod backup restore'"
     )]
     NoQuorum,
     /// The leader's epoch may have ended.

@@ -6,7 +6,7 @@
 //!
 //! Every member persists a state before any member gets the next. So while a leader may confirm `site`
 //! writes in either direction, every member knows it, and a promotion then needs all members of its
-//! site. See `docs/decisions/0030-switchover.md`.
+//! site. See `docs/design.md#switchover`.
 
 use crate::centers::protocol::{MemberReport, Primary};
 

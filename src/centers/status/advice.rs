@@ -1,4 +1,4 @@
-//! Chooses the next command for an operator to run.
+//! The advice of those rules of the [table](super::table) whose next command depends on the case.
 //!
 //! A suggestion never includes `--confirm` or `--accept-data-loss`, so that pasting it cannot lose
 //! data without a further question.
@@ -6,8 +6,8 @@
 use serde::Serialize;
 
 use super::{
-    MemberState, Problem, ProblemKind, links,
-    problems::{diverging, lost_data, unexpected_members},
+    MemberState, Problem, ProblemKind,
+    evidence::{in_state, lost_data, unexpected_members},
     view::View,
 };
 use crate::centers::{
@@ -28,115 +28,57 @@ pub struct NextStep {
     pub command: String,
 }
 
-fn step(reason: impl Into<String>, command: impl Into<String>) -> NextStep {
+/// The problem that advice is wanted for.
+pub(super) struct Case<'a> {
+    pub(super) kind: ProblemKind,
+    /// What its finding names.
+    pub(super) evidence: &'a [String],
+    /// All problems of the same layer, including this one.
+    pub(super) problems: &'a [Problem],
+}
+
+impl Case<'_> {
+    fn also_has(&self, kind: ProblemKind) -> bool {
+        self.problems.iter().any(|problem| problem.kind == kind)
+    }
+}
+
+pub(super) fn step(reason: impl Into<String>, command: impl Into<String>) -> NextStep {
     NextStep { reason: reason.into(), command: command.into() }
 }
 
-/// Returns the step for the first of `problems` that has one.
-pub(super) fn next_step(view: &View<'_>, problems: &[Problem]) -> Option<NextStep> {
-    let names = |state| view.names(state).join(", ");
-    let read_log = |names: String| {
-        step(format!("If this persists, read the log on {names}."), "journalctl -u tripod")
-    };
-    problems
-        .iter()
-        .find_map(|problem| match problem.kind {
-            ProblemKind::SplitBrain => Some(stop(view, &diverging(view))),
-            ProblemKind::Diverged => Some(step(
-                "Compare the members. Then replace those that differ, as if they had lost their disks.",
-                "tripod ctl endpoint hashkv --cluster",
-            )),
-            ProblemKind::NoLeader => promote_primary(view).or_else(|| Some(restore_quorum(view))),
-            ProblemKind::IncompletePromotion | ProblemKind::Fenced => Some(unfence(view)),
-            ProblemKind::DiskFailure => Some(step(
-                "If a directory is missing, put it back or restart that member. Otherwise free space on these members' disks, or repair or replace them. Then check again.",
-                "df -h; journalctl -k",
-            )),
-            ProblemKind::Promoted => Some(fail_back(view, problems)),
-            ProblemKind::Alarm => clear_alarm(view, problems),
-            ProblemKind::Foreign => Some(stop(view, &view.names(MemberState::Foreign))),
-            ProblemKind::StaleEpoch => Some(stop(view, &view.names(MemberState::StaleEpoch))),
-            ProblemKind::Unreachable => check_unreachable(view),
-            ProblemKind::LostData => Some(step(
-                "A member that has lost its data rejoins by itself, or its log says why not. If this persists, add it with a new ID.",
-                center_command(view, "failback"),
-            )),
-            ProblemKind::Layout => Some(restore_layout(view)),
-            ProblemKind::IncompleteSwitchover => Some(step(
-                "Unless the switchover is still running, finish it. You can name either site.",
-                center_command(view, &format!("switchover {}", view.observations.primary_site)),
-            )),
-            ProblemKind::Quota => Some(step(
-                "Before writes are rejected, delete keys, shorten auto-compaction-retention or raise quota-backend-bytes.",
-                "tripod ctl endpoint status --cluster",
-            )),
-            ProblemKind::Limit => Some(step(
-                "Before requests are rejected, use less of it or raise the limit, as docs/runbooks/limits.md describes. Then check again.",
-                match view.observations.primary_site.is_empty() {
-                    true => "tripod status".to_owned(),
-                    false => center_command(view, "status"),
-                },
-            )),
-            ProblemKind::Settings => Some(step(
-                "Install the rendered configuration where it is outdated, and restart one member at a time.",
-                "systemctl restart tripod",
-            )),
-            ProblemKind::DiskSpace => {
-                Some(step("Free space on these members' disks before they stop.", "df -h"))
-            }
-            ProblemKind::SlowDisk => {
-                Some(step("Look for other users of the slow members' disks.", "iostat -x 1"))
-            }
-            ProblemKind::SlowLink => Some(step(
-                "Repair the slow links, or raise round-trip-ms in the manifest and deploy it. A disk that stalls now and then looks the same. Then check again.",
-                center_command(view, "status"),
-            )),
-            ProblemKind::Lagging => Some(step(
-                "Check the bandwidth to the lagging members, and their disks. Then check again.",
-                center_command(view, "status"),
-            )),
-            ProblemKind::PeerLink => Some(step(
-                "Open the peer port in both directions, check the MTU, or find what resets its connections; the members' logs give the errors. Then check again.",
-                center_command(view, "status"),
-            )),
-            // Another problem gives the cause, or else it is the network.
-            ProblemKind::Stalled => None,
-            ProblemKind::Memory | ProblemKind::Controllers | ProblemKind::Certificate => None,
-            ProblemKind::Link => Some(check_network(view)),
-            ProblemKind::Waiting => Some(read_log(names(MemberState::Waiting))),
-            // A learner that was removed waits until it is added again.
-            ProblemKind::Starting if problems.iter().any(|it| it.kind == ProblemKind::Layout) => None,
-            ProblemKind::Starting if names(MemberState::Starting).is_empty() => {
-                Some(read_log(links::just_started(view).join(", ")))
-            }
-            ProblemKind::Starting => Some(read_log(names(MemberState::Starting))),
-            ProblemKind::Leaderless => Some(read_log(names(MemberState::Leaderless))),
-        })
-        .or_else(|| check_backups(view, problems))
-        .or_else(|| (!problems.is_empty()).then(|| check_network(view)))
+pub(super) fn read_log(case: &Case<'_>) -> Option<NextStep> {
+    // A learner that was removed waits until it is added again.
+    let is_explained = case.kind == ProblemKind::Starting && case.also_has(ProblemKind::Layout);
+    let reason = format!("If this persists, read the log on {}.", case.evidence.join(", "));
+    (!is_explained).then(|| step(reason, "journalctl -u tripod"))
 }
 
-/// Returns the step for a problem of Kubernetes. It comes after all others, because the store still works.
-pub(super) fn repair_kubernetes(kind: ProblemKind) -> NextStep {
-    if kind == ProblemKind::Controllers {
-        let reason = "Delete the object that the log of that member names. If this persists, restart \
-                      the member.";
-        return step(reason, "journalctl -u tripod --grep controller");
+pub(super) fn raise_limit(view: &View<'_>) -> NextStep {
+    let reason =
+        "Before requests are rejected, use less of it or raise the limit. Then check again.";
+    if view.observations.primary_site.is_empty() {
+        return step(reason, "tripod status");
     }
-    let reason = "If this persists, delete Kubernetes objects, or raise memory-limit-bytes. The log of \
-                  those members has the figures.";
-    step(reason, "journalctl -u tripod --grep memory")
+    step(reason, center_command(view, "status"))
+}
+
+pub(super) fn finish_switchover(view: &View<'_>) -> NextStep {
+    step(
+        "Unless the switchover is still running, finish it. You can name either site.",
+        center_command(view, &format!("switchover {}", view.observations.primary_site)),
+    )
 }
 
 /// Returns `tripod center ARGS` for this deployment.
-fn center_command(view: &View<'_>, args: &str) -> String {
+pub(super) fn center_command(view: &View<'_>, args: &str) -> String {
     match &view.observations.dir {
         Some(dir) => format!("tripod center {args} --dir {dir}"),
         None => format!("tripod center {args}"),
     }
 }
 
-fn stop(view: &View<'_>, names: &[&str]) -> NextStep {
+pub(super) fn stop(view: &View<'_>, names: &[String]) -> NextStep {
     let names = names.join(", ");
     let mut reason = format!("Stop {names}, so that clients cannot use them. Their data is kept.");
     let outdated = missed_restore(view);
@@ -168,7 +110,7 @@ pub(super) fn missed_restore<'a>(view: &'a View<'_>) -> Vec<&'a MemberReport> {
 }
 
 /// Returns the step for members that are fenced while the cluster has a leader.
-fn unfence(view: &View<'_>) -> NextStep {
+pub(super) fn unfence(view: &View<'_>) -> NextStep {
     // A decided epoch may have started on a member that is down, so `failback` cannot abandon it.
     let decided = view.reachable().find_map(|(member, report)| {
         let decision = report.decision.as_ref().filter(|it| Some(it.epoch) > view.epoch)?;
@@ -187,7 +129,7 @@ fn unfence(view: &View<'_>) -> NextStep {
     }
 }
 
-fn restore_layout(view: &View<'_>) -> NextStep {
+pub(super) fn restore_layout(view: &View<'_>) -> NextStep {
     match unexpected_members(view).first() {
         Some(id) => step(
             format!("Add {} to the manifest, or else remove it.", view.name_of(*id)),
@@ -199,7 +141,7 @@ fn restore_layout(view: &View<'_>) -> NextStep {
     }
 }
 
-fn check_network(view: &View<'_>) -> NextStep {
+pub(super) fn check_network(view: &View<'_>) -> NextStep {
     let reason = "Repair the network between the members, then check again.";
     if view.observations.primary_site.is_empty() {
         return step(reason, "tripod ctl endpoint status --cluster");
@@ -207,7 +149,7 @@ fn check_network(view: &View<'_>) -> NextStep {
     step(reason, center_command(view, "status"))
 }
 
-fn check_unreachable(view: &View<'_>) -> Option<NextStep> {
+pub(super) fn check_unreachable(view: &View<'_>) -> Option<NextStep> {
     let names = view.names(MemberState::Unreachable).join(", ");
     let reason = format!(
         "Check the machine, the network and the service of {names}. If a member's log says that \
@@ -216,17 +158,10 @@ fn check_unreachable(view: &View<'_>) -> Option<NextStep> {
     (!names.is_empty()).then(|| step(reason, "systemctl status tripod"))
 }
 
-/// Comes last, because any other problem may be the reason that backups fail.
-fn check_backups(view: &View<'_>, problems: &[Problem]) -> Option<NextStep> {
-    let reason = "Look for the cause of the failed backups on each member.";
-    let is_only_problem = problems.len() == 1 && view.alarms() == ["BACKUP"];
-    is_only_problem.then(|| step(reason, "journalctl -u tripod --grep backup"))
-}
-
-fn clear_alarm(view: &View<'_>, problems: &[Problem]) -> Option<NextStep> {
+pub(super) fn clear_alarm(view: &View<'_>, case: &Case<'_>) -> Option<NextStep> {
     let is_active = |name: &str| view.alarms().iter().any(|alarm| alarm == name);
     // A member that has been wiped has no hash to compare, and must be added again first.
-    let is_replacing = problems.iter().any(|problem| problem.kind == ProblemKind::LostData);
+    let is_replacing = case.also_has(ProblemKind::LostData);
     if is_active("CORRUPT") && !is_replacing {
         let reason = "Find the member whose hash differs and replace it, then disarm the alarm. \
                       If the only voter has logged a corrupt store, restore a backup instead.";
@@ -236,12 +171,17 @@ fn clear_alarm(view: &View<'_>, problems: &[Problem]) -> Option<NextStep> {
         let reason = "Finish the migration when its clients can be redirected.";
         return Some(step(reason, "tripod migrate cutover --from ETCD_ENDPOINTS"));
     }
+    // Any other problem may be the reason that backups fail.
+    if case.problems.len() == 1 && view.alarms() == ["BACKUP"] {
+        let reason = "Look for the cause of the failed backups on each member.";
+        return Some(step(reason, "journalctl -u tripod --grep backup"));
+    }
     let reason = "Compact the history, delete keys or raise --quota-backend-bytes. Then clear the \
                   alarm.";
     is_active("NOSPACE").then(|| step(reason, "tripod ctl alarm disarm"))
 }
 
-fn fail_back(view: &View<'_>, problems: &[Problem]) -> NextStep {
+pub(super) fn fail_back(view: &View<'_>, case: &Case<'_>) -> NextStep {
     let site = &view.observations.primary_site;
     let missing = view.at_primary_site().filter(|member| member.state == MemberState::Unreachable);
     let missing: Vec<&str> = missing.map(|member| member.name.as_str()).collect();
@@ -250,8 +190,7 @@ fn fail_back(view: &View<'_>, problems: &[Problem]) -> NextStep {
         let reason = format!("Add {}, which the promotion has skipped.", member.name);
         return step(reason, center_command(view, &format!("promote {}", member.center)));
     }
-    let has_failed_link = problems.iter().any(|problem| problem.kind == ProblemKind::Link);
-    let reason = if missing.is_empty() && has_failed_link {
+    let reason = if missing.is_empty() && case.also_has(ProblemKind::Link) {
         format!("Once the links to site {site} are repaired, restore the original layout.")
     } else if missing.is_empty() {
         format!("Site {site} is back. Report its lost writes and restore the original layout.")
@@ -274,8 +213,11 @@ fn promote_primary(view: &View<'_>) -> Option<NextStep> {
 }
 
 /// Returns the step for a cluster without a leader.
-fn restore_quorum(view: &View<'_>) -> NextStep {
-    let outdated: Vec<_> = missed_restore(view).iter().map(|it| &*it.name).collect();
+pub(super) fn restore_quorum(view: &View<'_>) -> NextStep {
+    if let Some(next) = promote_primary(view) {
+        return next;
+    }
+    let outdated: Vec<_> = missed_restore(view).iter().map(|it| it.name.clone()).collect();
     if !outdated.is_empty() {
         return stop(view, &outdated);
     }
@@ -333,7 +275,7 @@ fn find_lost_disks(view: &View<'_>) -> Option<NextStep> {
     let intact = voters.iter().filter(|name| !lost.contains(name));
     let reason = format!(
         "Too few voters have their data for a quorum. Mount the disks of {} and restart them. Otherwise, \
-         restore a snapshot of an intact member, or a backup (docs/runbooks/restore.md).",
+         restore a snapshot of an intact member, or a backup, with 'tripod backup restore'.",
         lost.join(", ")
     );
     (!lost.is_empty() && intact.count() < majority(voters.len()))
@@ -344,7 +286,7 @@ fn find_lost_disks(view: &View<'_>) -> Option<NextStep> {
 ///
 /// Once all members respond, no other one can return to help. The step must then work as it is.
 fn end_promotion(view: &View<'_>, promote: String, has_witness: bool) -> NextStep {
-    let foreign = view.names(MemberState::Foreign);
+    let foreign = in_state(view, MemberState::Foreign);
     if !foreign.is_empty() {
         return stop(view, &foreign);
     }
@@ -369,7 +311,7 @@ fn end_promotion(view: &View<'_>, promote: String, has_witness: bool) -> NextSte
             format!(
                 "The promotion cannot finish, because no remote member has its data. It cannot be \
                  abandoned either, because {obstacle}. Mount the missing disks. Otherwise, restore a \
-                 snapshot of an intact member, or a backup (docs/runbooks/restore.md)."
+                 snapshot of an intact member, or a backup, with 'tripod backup restore'."
             ),
             "lsblk --fs",
         ),

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use tripod_net::tls::CertificateStatus;
 
-use super::{NextStep, Observations, Problem, ProblemKind};
+use super::{NextStep, Observations};
 
 /// The name of the operator's certificate in [`Observations::local_certificates`].
 pub const OPERATOR_CERTIFICATE: &str = "operator";
@@ -142,15 +142,9 @@ fn command(observations: &Observations, status: &CertificateStatus) -> String {
     }
 }
 
-/// Returns a problem for each expired certificate that a member or the operator presents.
-pub(super) fn problems(warnings: &[CertificateWarning]) -> impl Iterator<Item = Problem> {
-    warnings.iter().filter(|warning| warning.is_outage).map(|warning| Problem {
-        kind: ProblemKind::Certificate,
-        message: format!(
-            "New connections fail with the expired certificate of {}.",
-            warning.holders.join(", ")
-        ),
-    })
+/// Returns the holders of each expired certificate that a member or the operator presents.
+pub(super) fn expired(warnings: &[CertificateWarning]) -> Vec<String> {
+    warnings.iter().filter(|it| it.is_outage).map(|it| it.holders.join(", ")).collect()
 }
 
 /// Returns the step for the first expired certificate.

@@ -58,11 +58,11 @@ pub(super) fn all(view: &View<'_>) -> Vec<Link> {
 }
 
 /// Returns the members at an end of a failed poll that have only just started, which explains it.
-pub(super) fn just_started<'a>(view: &'a View<'_>) -> Vec<&'a str> {
+pub(super) fn just_started(view: &View<'_>) -> Vec<String> {
     let failed = polls(view).filter(|(_, peer)| has_failed(view, peer));
     let ends: Vec<&String> = failed.flat_map(|(from, peer)| [&from.name, &peer.name]).collect();
     let names = view.members.iter().map(|member| &member.name);
-    names.filter(|name| ends.contains(name) && is_new(view, name)).map(String::as_str).collect()
+    names.filter(|name| ends.contains(name) && is_new(view, name)).cloned().collect()
 }
 
 fn is_new(view: &View<'_>, name: &str) -> bool {

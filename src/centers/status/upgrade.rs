@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 use tripod_storage::version::FormatVersion;
 
-use super::{MemberAssessment, MemberState, problems::diverging, view::View};
+use super::{MemberAssessment, MemberState, evidence::diverging, view::View};
 use crate::centers::{
     protocol::{Build, MemberReport},
     rules::{durability::majority, outage},

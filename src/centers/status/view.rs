@@ -1,6 +1,8 @@
 //! Decides which reports describe the current cluster, and derives each member's state.
 
-use super::{MemberAssessment, MemberState, Observation, Observations};
+use super::{
+    CertificateWarning, MemberAssessment, MemberState, Observation, Observations, certificates,
+};
 use crate::centers::protocol::{MemberReport, Phase, Primary, RaftReport};
 
 /// The observations, and the conclusions that the rest of the assessment builds on.
@@ -16,6 +18,7 @@ pub(super) struct View<'a> {
     pub(super) leader: Option<String>,
     /// In the order of the observations.
     pub(super) members: Vec<MemberAssessment>,
+    pub(super) certificate_warnings: Vec<CertificateWarning>,
 }
 
 impl<'a> View<'a> {
@@ -27,6 +30,7 @@ impl<'a> View<'a> {
             reference: None,
             leader: None,
             members: Vec::new(),
+            certificate_warnings: certificates::warnings(observations),
         };
         let candidates: Vec<&MemberReport> =
             view.reports().filter(|report| !view.has_left(report)).collect();

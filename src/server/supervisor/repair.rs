@@ -95,7 +95,7 @@ pub(super) async fn observe(
                 tracing::error!(
                     peer = peer.name,
                     "the data directory is an older copy, because a peer has seen this member serve \
-                     later; setting it aside, to rejoin without it (docs/runbooks/diverged-member.md)"
+                     later; setting it aside, to rejoin without it"
                 );
                 set_aside(state, "outdated", &*recovery.platform);
             }

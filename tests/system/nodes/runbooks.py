@@ -228,7 +228,7 @@ def restore(lab):
     lab.open("runbooks/restore.md")
     for address in (M1, M2):
         lab.on(address, "systemctl stop tripod; rm -r /var/lib/tripod/data; systemctl start tripod")
-    wait_for(lambda: "docs/runbooks/restore.md" in sh("tripod status", fails=True), "the advice")
+    wait_for(lambda: "tripod backup restore" in sh("tripod status", fails=True), "the advice")
     sh(f"unset ETCDCTL_ENDPOINTS; {lab.guide('tripod snapshot save')}")
     sh("""printf '#!/bin/sh\\nexec /usr/bin/scp -O -F %s/ssh_config "$@"\\n' $PWD | install /dev/stdin bin/scp""")
     sh("\n".join(line for line in run(lab, "tripod backup restore").splitlines() if line.startswith("  ssh ")))
