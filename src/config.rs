@@ -1,8 +1,8 @@
 //! Member configuration, shared by embedders and the `tripod` binary.
 //!
 //! Names and defaults follow etcd 3.6. The serde representation matches etcd's YAML file, so a file
-//! deserializes directly into [`Config`]. The CLI merges defaults, file, environment and flags;
-//! this module reads neither the environment nor arguments.
+//! deserializes directly into [`Config`]. This module reads neither the environment nor
+//! the arguments of the process.
 //!
 //! Invariants:
 //! - [`Config::complete`] fills in derived values and [`Config::validate`] checks the result; a
@@ -22,8 +22,13 @@ mod compaction;
 #[cfg(feature = "dns-discovery")]
 #[doc(hidden)]
 pub mod discovery;
+#[cfg(feature = "centers")]
+pub(crate) mod document;
 #[doc(hidden)]
 pub mod duration;
+#[cfg(feature = "centers")]
+#[doc(hidden)]
+pub mod flags;
 #[doc(hidden)]
 pub mod input;
 mod log;

@@ -12,7 +12,7 @@
 //! The caller passes in the arguments and environment; this module does not read them from the
 //! process.
 
-mod file;
+pub(crate) mod file;
 mod gates;
 mod help;
 mod table;
@@ -20,16 +20,18 @@ mod value;
 
 use std::{fmt, net::IpAddr};
 
-pub(crate) use help::{completion_command, usage};
+pub use help::usage;
 use serde_json::{Map, Value};
-use tripod::config::{Config, ConfigError};
+pub use table::{GROUPS, Group};
+
+use super::{Config, ConfigError};
 
 /// Settings, keyed as in etcd's YAML file.
 type Layer = Map<String, Value>;
 
 /// The type of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+pub enum Kind {
     Bool,
     Uint,
     Uint32,
@@ -44,7 +46,7 @@ enum Kind {
 
 /// How a flag is handled.
 #[derive(Clone, Copy, Debug)]
-enum Action {
+pub enum Action {
     /// Sets this configuration key. A dot separates nested keys.
     Set(&'static str),
     /// Has no effect. The reason is logged once.
@@ -55,23 +57,23 @@ enum Action {
 
 /// An entry in the flag table.
 #[derive(Debug)]
-struct Flag {
+pub struct Flag {
     /// The current name, followed by deprecated aliases.
-    names: &'static [&'static str],
-    kind: Kind,
+    pub names: &'static [&'static str],
+    pub kind: Kind,
     /// The default value shown in the help text.
-    default: &'static str,
-    help: &'static str,
-    action: Action,
+    pub default: &'static str,
+    pub help: &'static str,
+    pub action: Action,
 }
 
 /// A warning to log once logging is initialized.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Notice(pub(crate) String);
+pub struct Notice(pub String);
 
 /// An invalid command line, environment or configuration file. The process exits with code 2.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum FlagError {
+pub enum FlagError {
     #[error("flag provided but not defined: -{name}{hint}")]
     Unknown { name: String, hint: Hint },
     #[error("bad flag syntax: {0}")]
@@ -105,6 +107,8 @@ pub(crate) enum FlagError {
     },
     #[error("invalid configuration in {path}: {reason}")]
     File { path: String, reason: String },
+    #[error("invalid configuration in {path}: line {line}: {key}: {reason}")]
+    Setting { path: String, line: u64, key: String, reason: String },
     #[error("unknown setting {key:?} in {path}, line {line}{hint}")]
     UnknownKey { key: String, line: u64, path: String, hint: Hint },
     #[error(transparent)]
@@ -113,7 +117,7 @@ pub(crate) enum FlagError {
 
 /// A "did you mean" suggestion, if a similar name exists.
 #[derive(Debug)]
-pub(crate) struct Hint(Option<&'static str>);
+pub struct Hint(Option<&'static str>);
 
 impl fmt::Display for Hint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -123,7 +127,7 @@ impl fmt::Display for Hint {
 
 /// The action requested by a command line.
 #[derive(Debug)]
-pub(crate) enum Parsed {
+pub enum Parsed {
     /// Log the notices, then run with this completed and validated configuration.
     Run(Box<Config>, Vec<Notice>),
     /// Print the help text.
@@ -140,7 +144,7 @@ const HINT_DISTANCE_MAX: usize = 3;
 ///
 /// # Errors
 /// Fails if a setting is unknown, invalid, unsupported or conflicts with another.
-pub(crate) fn parse_with_host(
+pub fn parse_with_host(
     args: &[String],
     env: impl IntoIterator<Item = (String, String)>,
     host: impl FnOnce() -> Option<IpAddr>,
@@ -157,14 +161,16 @@ pub(crate) fn parse_with_host(
         .collect();
     let env_file =
         env.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE").map(|(_, path)| path.clone());
-    let layer = if let Some(path) = file.or(env_file) {
+    let mut config = if let Some(path) = file.or(env_file) {
         if !cli_settings.is_empty() {
             notices.push(Notice(format!(
                 "using configuration file {path}; command line flags and environment \
                  variables are ignored"
             )));
         }
-        file::read(&path, &mut notices)?
+        let text = tripod_common::text::read(&path)
+            .map_err(|source| FlagError::ReadFile { path: path.clone(), source })?;
+        file::parse(&text, &path, &mut notices)?
     } else {
         let settings = with_environment(cli_settings, env, &mut notices)?;
         let mut layer = build_layer(&settings, &mut notices)?;
@@ -173,11 +179,8 @@ pub(crate) fn parse_with_host(
         if has("listen-client-urls") && !has("advertise-client-urls") {
             layer.insert("advertise-client-urls".to_owned(), Value::String(String::new()));
         }
-        layer
+        decode(layer)?
     };
-    let mut config: Config = serde_json::from_value(Value::Object(layer)).map_err(|error| {
-        FlagError::File { path: "the merged settings".to_owned(), reason: error.to_string() }
-    })?;
     config.advertise_host(host);
     config.complete();
     config.validate()?;
@@ -417,6 +420,13 @@ fn check_alias_conflicts<'a>(
         }
     }
     Ok(())
+}
+
+fn decode(layer: Layer) -> Result<Config, FlagError> {
+    serde_json::from_value(Value::Object(layer)).map_err(|error| FlagError::File {
+        path: "the merged settings".to_owned(),
+        reason: error.to_string(),
+    })
 }
 
 /// Checks that a layer deserializes into a [`Config`].

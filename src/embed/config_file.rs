@@ -5,7 +5,10 @@ use std::path::{Path, PathBuf};
 use super::{Builder, MemberError, MemberErrorKind};
 use crate::{
     centers::deploy::{manifest::Manifest, rendered},
-    config::{Config, input::YamlError},
+    config::{
+        Config,
+        flags::{FlagError, Notice, file},
+    },
 };
 
 impl Builder {
@@ -41,12 +44,14 @@ impl Builder {
             let message = format!("the manifest has no member {name}; it has {}", names.join(", "));
             return Err(MemberError::new(MemberErrorKind::InvalidConfig, message));
         };
-        let config = parse(&rendered::config(manifest, center, member), dir.as_ref());
-        Ok(Self::with_config(config.expect("a valid manifest renders a valid configuration")))
+        let config = rendered::settings(manifest, center, member).config();
+        let config = config.expect("a valid manifest renders a valid configuration");
+        Ok(Self::with_config(resolve_paths(config, dir.as_ref())))
     }
 
     /// Returns a builder with the settings in a YAML file, such as the `tripod.yaml` that `tripod
-    /// center render` writes for each member. The keys are those of [`Config`].
+    /// center render` writes for each member. The keys are those of [`Config`] and the names of
+    /// etcd's flags, as for `tripod serve --config-file`. A key without effect is logged as a warning.
     ///
     /// Relative paths in the file start at the file's directory, not at the working directory.
     ///
@@ -69,14 +74,30 @@ impl Builder {
         };
         let text =
             tripod_common::text::read(path).map_err(|error| failed(MemberErrorKind::Io, &error))?;
-        let config = parse(&text, path.parent().unwrap_or(Path::new("")));
-        Ok(Self::with_config(config.map_err(|it| failed(MemberErrorKind::InvalidConfig, &it))?))
+        let mut notices = Vec::new();
+        let config =
+            file::parse(&text, &path.to_string_lossy(), &mut notices).map_err(|error| {
+                let cause = match error {
+                    FlagError::File { reason, .. } => reason,
+                    FlagError::Setting { line, key, reason, .. } => {
+                        format!("line {line}: {key}: {reason}")
+                    }
+                    FlagError::UnknownKey { line, key, hint, .. } => {
+                        format!("line {line}: {key}: unknown setting{hint}")
+                    }
+                    error => error.to_string(),
+                };
+                failed(MemberErrorKind::InvalidConfig, &cause)
+            })?;
+        for Notice(text) in notices {
+            tracing::warn!("{text}");
+        }
+        Ok(Self::with_config(resolve_paths(config, path.parent().unwrap_or(Path::new("")))))
     }
 }
 
-/// Parses a configuration file whose relative paths start at `dir`.
-fn parse(text: &str, dir: &Path) -> Result<Config, YamlError> {
-    let mut config = rendered::parse(text)?;
+/// Makes the relative paths of `config` start at `dir`.
+fn resolve_paths(mut config: Config, dir: &Path) -> Config {
     let resolve = |path: &mut PathBuf| {
         // An audit log of `-` is standard output.
         if !path.as_os_str().is_empty() && path.as_os_str() != "-" {
@@ -113,5 +134,24 @@ fn parse(text: &str, dir: &Path) -> Result<Config, YamlError> {
         &mut config.authentication.requestheader_client_ca_file,
     ];
     paths.into_iter().for_each(resolve);
-    Ok(config)
+    config
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_may_use_the_names_of_etcd_flags() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("tripod.yaml");
+        std::fs::write(&path, "cert-file: a.pem\nexperimental-max-learners: 3\nmax-wals: 5\n")
+            .unwrap();
+        let builder = Builder::from_config_file(&path).unwrap();
+        assert_eq!(builder.config().client_transport_security.cert_file, dir.path().join("a.pem"));
+        assert_eq!(builder.config().max_learners, 3);
+        std::fs::write(&path, "nmae: a\n").unwrap();
+        let error = Builder::from_config_file(&path).map(drop).unwrap_err().to_string();
+        assert!(error.contains("line 1: nmae: unknown setting (did you mean name?)"), "{error}");
+    }
 }

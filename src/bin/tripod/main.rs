@@ -17,7 +17,6 @@ mod ctl;
 mod dev;
 mod dns;
 mod encryption;
-mod flags;
 mod help;
 #[cfg(feature = "agent")]
 mod kubernetes;

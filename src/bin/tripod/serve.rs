@@ -9,7 +9,7 @@ use std::{
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tripod::{
-    config::Config,
+    config::{Config, flags::{self, Notice, Parsed}},
     server::{
         Dependencies, Member, StartError, State,
         lifecycle::{self, Host},
@@ -18,7 +18,6 @@ use tripod::{
 
 use super::{
     EXIT_FAILURE, EXIT_USAGE, dns,
-    flags::{self, Notice, Parsed},
     logging, runtime,
     signals::{self, StopSignals},
     systemd, version,

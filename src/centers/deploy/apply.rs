@@ -23,7 +23,7 @@ pub use self::{
 use super::{manifest::Manifest, rendered};
 use crate::{
     centers::protocol::{MemberReport, MembershipEntry, Phase, RaftReport},
-    config::{CenterMember, Url},
+    config::{CenterMember, ClusterState, Url},
 };
 
 /// Maximum lag of a member that has caught up. The reports of a busy cluster differ in age.
@@ -162,9 +162,11 @@ impl Observed<'_> {
     #[must_use]
     pub fn config(&self, machine: &Machine) -> String {
         let member = self.manifest.members().find(|(_, member)| member.name == machine.name());
-        let config = member.map(|(center, member)| rendered::config(self.manifest, center, member));
+        let state =
+            if self.is_bootstrapping() { ClusterState::New } else { ClusterState::Existing };
+        let config =
+            member.map(|(center, member)| rendered::config(self.manifest, center, member, state));
         config.unwrap_or_default()
-            + if self.is_bootstrapping() { "" } else { rendered::JOIN_EXISTING_LINE }
     }
 
     /// Returns whether nothing shows that a cluster has served, or was begun with other voters.

@@ -5,6 +5,8 @@ use std::num::NonZeroU32;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+use crate::config::{AuditLogConfig, document::Document};
+
 /// The audit log, relative to a member's directory.
 pub const AUDIT_LOG_FILE: &str = "audit/audit.log";
 
@@ -24,7 +26,7 @@ pub struct AuditLog {
 
 impl Default for AuditLog {
     fn default() -> Self {
-        let defaults = crate::config::AuditLogConfig::default();
+        let defaults = AuditLogConfig::default();
         let positive = |number| NonZeroU32::new(number).unwrap_or(NonZeroU32::MIN);
         let (maxsize, maxbackup) =
             (positive(defaults.max_size_mib), positive(defaults.max_backups));
@@ -33,12 +35,12 @@ impl Default for AuditLog {
 }
 
 impl AuditLog {
-    /// Renders the section of a member's configuration file.
-    pub(super) fn render(&self) -> String {
-        let Self { enabled: true, maxsize, maxbackup, maxage } = self else { return String::new() };
-        format!(
-            "audit-log:\n  path: {AUDIT_LOG_FILE}\n  maxsize: {maxsize}\n  \
-             maxbackup: {maxbackup}\n  maxage: {maxage}\n"
-        )
+    /// Returns the section of a member's configuration file.
+    pub(super) fn section(&self) -> Option<Document> {
+        let Self { enabled: true, maxsize, maxbackup, maxage } = self else { return None };
+        let mut section = Document::default();
+        section.bare("path", AUDIT_LOG_FILE);
+        section.set("maxsize", maxsize).set("maxbackup", maxbackup).set("maxage", maxage);
+        Some(section)
     }
 }

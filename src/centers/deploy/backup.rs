@@ -35,11 +35,6 @@ pub fn settings(manifest: &Manifest, dir: &Path) -> Option<Backup> {
     })
 }
 
-/// Returns the section of a member's configuration file.
-pub(super) fn config_section(manifest: &Manifest) -> String {
-    super::rendered::section("backup", settings(manifest, Path::new("")))
-}
-
 /// Returns the target if it is a directory outside the member's.
 pub(super) fn directory(manifest: &Manifest) -> Option<&str> {
     let target = manifest.backup.as_ref()?.value.target.as_str();
@@ -61,7 +56,8 @@ mod tests {
         let s3 = "target: 's3://b', s3-endpoint: 'https://s3', s3-credentials-file: /keys";
         let manifest = parse(s3).unwrap();
         assert!(rendered::state_files(&manifest).contains(&"s3-credentials"));
-        assert!(config_section(&manifest).contains("  s3-credentials-file: \"s3-credentials\"\n"));
+        let files = &rendered::machines(&manifest, Default::default())[0].files;
+        assert!(files[0].1.contains("  s3-credentials-file: \"s3-credentials\"\n"));
         for invalid in ["", "target: /", "target: 'a; b'", "target: ../b", &s3.replace("/k", "k")] {
             assert!(parse(invalid).unwrap_err().message.starts_with("backup: "), "{invalid}");
         }

@@ -1,12 +1,12 @@
-//! Reads etcd's YAML configuration file into a layer.
+//! Reads etcd's YAML configuration file, for `serve`, the builder and the settings of a manifest.
 
 use serde_json::Value;
-use tripod::config::input;
 
 use super::{
-    Action, FlagError, Kind, Layer, Notice, all_flags, check, check_alias_conflicts, find, gates,
-    hint, insert,
+    Action, FlagError, Kind, Layer, Notice, all_flags, check, check_alias_conflicts, decode, find,
+    gates, hint, insert,
 };
+use crate::config::{Config, input};
 
 /// File-only keys that are accepted but ignored.
 const REMOVED_KEYS: [&str; 3] = ["log-package-levels", "debug", "grpc-additional-server-options"];
@@ -25,22 +25,38 @@ const SECTIONS: &[&str] = &[
     "authentication",
 ];
 
-/// Reads the file at `path`.
-pub(super) fn read(path: &str, notices: &mut Vec<Notice>) -> Result<Layer, FlagError> {
-    let io = |source| FlagError::ReadFile { path: path.to_owned(), source };
-    let text = tripod_common::text::read(path).map_err(io)?;
-    parse_layer(&text, path, notices)
-}
-
-/// Parses the contents of a configuration file.
-pub(super) fn parse_layer(
+/// Parses the contents of the file at `path`. The result is neither completed nor validated.
+pub(crate) fn parse(
     text: &str,
     path: &str,
     notices: &mut Vec<Notice>,
-) -> Result<Layer, FlagError> {
+) -> Result<Config, FlagError> {
     let invalid = |reason: String| FlagError::File { path: path.to_owned(), reason };
-    let settings = input::settings(text).map_err(|error| invalid(error.to_string()))?.into_iter();
+    read(input::settings(text).map_err(|error| invalid(error.to_string()))?, path, notices)
+}
+
+/// Like [`parse`], from the line, the key and the value of each setting.
+pub(crate) fn read(
+    settings: Vec<(u64, String, Value)>,
+    path: &str,
+    notices: &mut Vec<Notice>,
+) -> Result<Config, FlagError> {
+    decode(build_layer(settings, path, notices)?)
+}
+
+/// Returns the key of [`Config`] that `key` sets, or sets a part of. `None` if it has no effect.
+pub(crate) fn target(key: &str) -> Option<&'static str> {
+    let Action::Set(target) = action_for_key(key)? else { return None };
+    target.split('.').next()
+}
+
+fn build_layer(
+    settings: Vec<(u64, String, Value)>,
+    path: &str,
+    notices: &mut Vec<Notice>,
+) -> Result<Layer, FlagError> {
     let entries: Vec<_> = settings
+        .into_iter()
         .filter_map(|(line, key, value)| Some((line, key, without_unset(value)?)))
         .collect();
     let values: Vec<_> =
@@ -48,7 +64,8 @@ pub(super) fn parse_layer(
     check_alias_conflicts(values.iter().map(|(key, value)| (*key, value.as_str())))?;
     let mut layer = Layer::new();
     for (line, key, value) in entries {
-        let invalid = |reason| invalid(format!("line {line}: {key}: {reason}"));
+        let invalid =
+            |reason| FlagError::Setting { path: path.to_owned(), line, key: key.clone(), reason };
         match action_for_key(&key) {
             Some(Action::Set("feature-gates")) => {
                 gates::parse(&to_flag_value(&value), &mut layer, notices).map_err(invalid)?;
@@ -169,7 +186,8 @@ mod tests {
     };
 
     fn file_layer(file: &Value) -> Layer {
-        parse_layer(&file.to_string(), "test.yaml", &mut Vec::new()).unwrap()
+        build_layer(input::settings(&file.to_string()).unwrap(), "test.yaml", &mut Vec::new())
+            .unwrap()
     }
 
     /// Returns a valid command-line value for `flag`.

@@ -2,10 +2,11 @@
 
 use std::fmt::Write as _;
 
-use super::{Action, Kind, table};
+use super::{Action, table};
 
 /// Returns the help text. `bin_name` is the command name to display.
-pub(crate) fn usage(bin_name: &str) -> String {
+#[must_use]
+pub fn usage(bin_name: &str) -> String {
     let mut text = format!(
         "Usage:\n\n  {bin_name} [flags]\n    Start a member.\n\n  {bin_name} --version\n    \
          Show the version.\n\n  {bin_name} -h | --help\n    Show this help.\n\n  \
@@ -32,19 +33,4 @@ pub(crate) fn usage(bin_name: &str) -> String {
         }
     }
     text
-}
-
-/// Describes the flags that have an effect as a clap command, for completion only.
-pub(crate) fn completion_command() -> clap::Command {
-    let flags = table::GROUPS.iter().flat_map(|group| group.flags);
-    let args = flags.filter(|flag| matches!(flag.action, Action::Set(_))).filter_map(|flag| {
-        let name = *flag.names.first()?;
-        let arg = clap::Arg::new(name).long(name).help(flag.help);
-        Some(if flag.kind == Kind::Bool { arg.action(clap::ArgAction::SetTrue) } else { arg })
-    });
-    let file = clap::Arg::new("config-file").long("config-file").help("Configuration file.");
-    clap::Command::new("serve")
-        .about("Run a member with etcd-compatible flags")
-        .arg(file)
-        .args(args)
 }

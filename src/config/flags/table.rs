@@ -36,14 +36,14 @@ const fn unsupported(
 }
 
 /// A section of the help text.
-pub(super) struct Group {
-    pub(super) title: &'static str,
+pub struct Group {
+    pub title: &'static str,
     /// The flags in this section.
-    pub(super) flags: &'static [Flag],
+    pub flags: &'static [Flag],
 }
 
 /// All groups, in the order of the help text.
-pub(super) static GROUPS: &[Group] = &[
+pub static GROUPS: &[Group] = &[
     Group { title: "Member", flags: MEMBER },
     Group { title: "Clustering", flags: CLUSTERING },
     Group { title: "Security", flags: SECURITY },

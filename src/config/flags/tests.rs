@@ -2,9 +2,8 @@
 
 use std::{io::Write as _, time::Duration};
 
-use tripod::config::{ClusterState, LogOutput, MetricsLevel};
-
 use super::*;
+use crate::config::{ClusterState, LogOutput, MetricsLevel};
 
 fn strings(args: &[&str]) -> Vec<String> {
     args.iter().map(|arg| (*arg).to_owned()).collect()

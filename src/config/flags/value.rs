@@ -1,9 +1,9 @@
 //! Parses flag values following the rules of Go's `strconv` and `flag` packages.
 
 use serde_json::Value;
-use tripod::config::{Urls, duration};
 
 use super::Kind;
+use crate::config::{Urls, duration};
 
 /// Go's message for a malformed value.
 const PARSE_ERROR: &str = "parse error";

@@ -32,8 +32,7 @@ fn running(text: &str) -> Vec<Machine> {
     };
     let members = rendered::center_members(&manifest).into_iter().zip(manifest.members());
     let machines = (1..).zip(members).map(|(member_id, (listed, (center, member)))| {
-        let config =
-            Some(rendered::config(&manifest, center, member) + rendered::JOIN_EXISTING_LINE);
+        let config = Some(rendered::config(&manifest, center, member, ClusterState::Existing));
         let state = MachineState { config, has_data: true, is_running: true, ..Default::default() };
         let (phase, raft) = (Phase::Serving, Some(raft.clone()));
         let report = MemberReport { phase, member_id, has_data: true, raft, ..Default::default() };

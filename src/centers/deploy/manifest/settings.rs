@@ -7,7 +7,11 @@ use serde_json::Value;
 use super::{Location, Manifest, ManifestError, invalid};
 use crate::{
     centers::deploy::rendered,
-    config::{Config, input},
+    config::{
+        Config,
+        document::{Document, Invalid},
+        flags::{FlagError, file},
+    },
 };
 
 /// Keys that follow from other parts of the manifest, even where they are not rendered.
@@ -31,8 +35,7 @@ const DERIVED: [&str; 15] = [
 
 impl Manifest {
     /// Adds `settings` and their defaults to a member's configuration file.
-    pub(in crate::centers::deploy) fn add_settings(&self, mut config: String) -> String {
-        // JSON is valid YAML.
+    pub(in crate::centers::deploy) fn add_settings(&self, file: &mut Document) {
         let mut settings = BTreeMap::<_, Value>::new();
         let retention = self.auto_compaction_retention.as_ref().map(|it| it.value.as_str());
         // The Kubernetes API has its own default.
@@ -41,16 +44,8 @@ impl Manifest {
         }
         settings.extend(self.settings.iter().map(|(key, it)| (key.as_str(), it.value.clone())));
         for (key, value) in settings {
-            let section = format!("\n{key}:\n");
-            match value.as_object().filter(|_| config.contains(&section)) {
-                Some(entries) => {
-                    let lines = entries.iter().map(|(key, it)| format!("  {key:?}: {it}\n"));
-                    config = config.replace(&section, &lines.fold(section.clone(), |a, b| a + &b));
-                }
-                None => config += &format!("{key}: {value}\n"),
-            }
+            file.merge(key, value);
         }
-        config
     }
 
     /// Checks that a member would accept the settings.
@@ -74,14 +69,15 @@ impl Manifest {
         check(&partial, self.quota_backend_bytes.as_ref().map(|it| it.referenced))?;
         partial.max_request_bytes.clone_from(&self.max_request_bytes);
         check(&partial, self.max_request_bytes.as_ref().map(|it| it.referenced))?;
-        let known = serde_json::to_value(Config::default()).unwrap_or_default();
         for (key, value) in &self.settings {
             partial.settings = BTreeMap::from([(key.clone(), value.clone())]);
-            let parsed = match key.as_str() {
-                key if DERIVED.contains(&key) => Err(OVERRIDDEN.into()),
-                key if known.get(key).is_none() => Err("it is not a key of tripod.yaml".into()),
-                "force-new-cluster" => Err("it would split the cluster at every start".into()),
-                "auto-compaction-mode" if self.auto_compaction_retention.is_none() => {
+            let parsed = match file::target(key) {
+                None => Err("it is not a key of tripod.yaml".into()),
+                Some(key) if DERIVED.contains(&key) => Err(OVERRIDDEN.into()),
+                Some("force-new-cluster") => {
+                    Err("it would split the cluster at every start".into())
+                }
+                Some("auto-compaction-mode") if self.auto_compaction_retention.is_none() => {
                     Err("it requires auto-compaction-retention".into())
                 }
                 _ => {
@@ -99,10 +95,11 @@ impl Manifest {
     /// Returns the configuration of the first member.
     fn config(&self) -> Result<Config, String> {
         let (center, member) = self.members().next().ok_or("there is no member")?;
-        let text = rendered::config(self, center, member);
-        // What is rendered can only be malformed by having a key twice.
-        input::settings(&text).map_err(|_| OVERRIDDEN)?;
-        rendered::parse(&text).map_err(|error| error.message)
+        rendered::settings(self, center, member).config().map_err(|invalid| match invalid {
+            Invalid::Duplicate => OVERRIDDEN.to_owned(),
+            Invalid::Setting(FlagError::Setting { key, reason, .. }) => format!("{key}: {reason}"),
+            Invalid::Setting(error) => error.to_string(),
+        })
     }
 }
 
@@ -140,6 +137,7 @@ mod tests {
         assert_eq!(config.corrupt_check_time.as_secs(), 300);
         assert!(config.peer_transport_security.client_cert_auth);
         assert!(config.peer_transport_security.crl_file.ends_with("x"));
+        assert_eq!(parse("settings: {experimental-max-learners: 3}").unwrap().max_learners, 3);
     }
 
     #[test]
@@ -151,6 +149,9 @@ mod tests {
             ("settings: {name: a}", OVERRIDDEN),
             ("settings: {initial-cluster-state: new}", OVERRIDDEN),
             ("settings: {peer-transport-security: {client-cert-auth: false}}", OVERRIDDEN),
+            ("settings: {backup-target: /srv}", OVERRIDDEN),
+            ("settings: {peer-cert-file: other.pem}", "set twice"),
+            ("settings: {max-wals: 5}", "max-wals: it is not a key"),
             ("settings: {force-new-cluster: true}", "split"),
             ("quota-backend-bytes: 8", "only 8 bytes"),
             ("max-request-bytes: 4", "only 4 bytes"),
