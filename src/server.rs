@@ -35,6 +35,7 @@ mod orchestrator;
 pub mod peer_transport;
 mod peers;
 mod publish;
+mod report;
 pub mod restore;
 mod scrub;
 mod security;

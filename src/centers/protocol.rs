@@ -13,6 +13,7 @@
 
 mod action;
 mod client;
+mod derived;
 mod primary;
 mod report;
 

@@ -8,11 +8,11 @@ use std::time::Duration;
 use serde::Serialize;
 use tripod_raft::MemberStatus;
 
-use super::supervisor::{Recovery, local_raft_report};
+use super::{report, supervisor::Recovery};
 use crate::{
     centers::{
         member::history::{History, Sample},
-        protocol::{Build, ClusterReport, MemberReport, PeerContact, Phase},
+        protocol::{ClusterReport, MemberReport, PeerContact, Phase},
         status::{Assessment, Observation, Observations, assess},
     },
     service::{
@@ -115,9 +115,16 @@ fn observe_polled(recovery: &Recovery, cluster: ClusterReport) -> Observations {
 /// Derives a report for this member, and for each member that responds to the leader.
 fn observe_membership(client: &Service, overview: Option<&Overview>) -> Observations {
     let node = client.node();
-    let (status, raft) = (node.status(), local_raft_report(node));
+    let status = node.status();
+    let dirs = [node.config().data_dir.clone(), node.config().wal_dir()];
+    let own = MemberReport {
+        free_disk_bytes: tripod_common::fs::free_bytes(&dirs),
+        ..report::own(Some(node), client.certificates(), client.usage(), client.kubernetes())
+    };
+    let other = MemberReport { raft: own.raft.clone(), ..MemberReport::default() };
     let name = |id: u64| {
-        let entry = raft.members.iter().find(|entry| entry.id == id && !entry.name.is_empty());
+        let mut entries = own.raft.iter().flat_map(|raft| &raft.members);
+        let entry = entries.find(|entry| entry.id == id && !entry.name.is_empty());
         entry.map_or_else(|| format!("{id:x}"), |entry| entry.name.clone())
     };
     // The probes show which members are running, although not in what state.
@@ -133,36 +140,20 @@ fn observe_membership(client: &Service, overview: Option<&Overview>) -> Observat
         })
     });
     let contact_age_max = UNREACHABLE_ELECTION_TIMEOUTS * node.config().election_timeout();
-    let tls = client.certificates().report();
-    let free_disk_bytes =
-        tripod_common::fs::free_bytes(&[node.config().data_dir.clone(), node.config().wal_dir()]);
-    let near_limits = client.usage().near_limits(node);
     let observe = |(&id, MemberStatus { peer, .. }): (&u64, &MemberStatus)| {
         let mut known = overview.iter().flat_map(|overview| &overview.members);
         let responds = known.any(|member| {
             member.id == id && Duration::from_millis(member.last_contact_ms) < contact_age_max
         });
-        let tls = if id == status.node_id { tls.clone() } else { Default::default() };
+        let measured = if id == status.node_id { &own } else { &other };
         let report = (responds || id == status.node_id).then(|| MemberReport {
             name: name(id),
             phase: Phase::Serving,
             cluster_id: client.identity().cluster_id,
             member_id: id,
-            build: (id == status.node_id).then(Build::current),
             format_version_max: node.member_version(id).unwrap_or(0),
-            raft: Some(raft.clone()),
-            free_disk_bytes: free_disk_bytes.filter(|_| id == status.node_id),
-            near_limits: if id == status.node_id { near_limits.clone() } else { Vec::new() },
             peers: contacts.clone().collect(),
-            memory_shortage: client.kubernetes().memory_shortage().filter(|_| id == status.node_id),
-            controller_failure: client
-                .kubernetes()
-                .controller_failure()
-                .filter(|_| id == status.node_id),
-            certificates: tls.certificates,
-            trusted_cas: tls.trusted_cas,
-            certificate_errors: tls.certificate_errors,
-            ..MemberReport::default()
+            ..measured.clone()
         });
         let (center, site) = (peer.center.clone(), peer.site.clone());
         Observation { name: name(id), center, site, report, ..Observation::default() }

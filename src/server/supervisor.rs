@@ -33,7 +33,7 @@ use std::{sync::Arc, time::Duration};
 pub(super) use api::with_recovery_api;
 use parking_lot::RwLock;
 pub(super) use served::now_us;
-pub(super) use state::{Recovery, local_raft_report};
+pub(super) use state::Recovery;
 pub(super) use stored::{check_not_fenced, record_restore};
 use tokio::task::JoinSet;
 use tripod_net::frontend::FrontendHandle;

@@ -12,9 +12,9 @@ mod expiry;
 mod failback;
 #[cfg(feature = "agent")]
 mod fence;
-mod health;
 mod kubernetes;
 mod lab;
+mod observe;
 mod pki;
 mod promote;
 mod render;
@@ -32,7 +32,7 @@ use anyhow::Context as _;
 use tripod::centers::deploy::{lifetime::Lifetime, manifest::Manifest, plan::Plan, rendered};
 
 use self::lab::{control, drill, local_cluster};
-pub(crate) use self::{health::StatusArgs, render::INCOMPLETE_FILE};
+pub(crate) use self::{render::INCOMPLETE_FILE, status::StatusArgs};
 use super::{DEFAULT_DIR, EXIT_FAILURE, output, runtime};
 #[cfg(not(feature = "agent"))]
 use crate::kubernetes::fence;
@@ -81,7 +81,7 @@ pub(crate) enum CenterCommand {
         dir: PathBuf,
     },
     /// Show members, versions, links, RPO and what to do next; fails unless the cluster is healthy
-    Status(health::StatusArgs),
+    Status(status::StatusArgs),
     /// Temporarily fail a center and measure RTO and RPO; the center is restored automatically
     Drill(drill::DrillArgs),
     /// Move the quorum and the leader to the other site, without losing a write
@@ -130,7 +130,7 @@ pub(crate) fn run(command: CenterCommand) -> ExitCode {
             runtime().and_then(|runtime| runtime.block_on(apply::run(&args)))
         }
         CenterCommand::Status(args) => {
-            runtime().and_then(|runtime| runtime.block_on(health::show(&args)))
+            runtime().and_then(|runtime| runtime.block_on(status::show(&args)))
         }
         CenterCommand::Drill(args) => {
             runtime().and_then(|runtime| runtime.block_on(drill::run(&args)))

@@ -19,17 +19,17 @@ use super::{
 };
 use crate::{
     centers::{
-        member::{
-            durability::CONFIRM_TIMEOUT,
-            layout::{Layout, SharedLayout},
-        },
-        protocol::{
-            Build, ClusterReport, MemberReport, MembershipEntry, PeerContact, Phase, RaftReport,
-        },
+        member::layout::{Layout, SharedLayout},
+        protocol::{ClusterReport, MemberReport, PeerContact, Phase, RaftReport},
     },
     config::{CenterMember, Config},
     encryption::Encryption,
-    server::{Dependencies, StartError, certificates::Certificates, lifecycle},
+    server::{
+        Dependencies, StartError,
+        certificates::Certificates,
+        lifecycle,
+        report::{self, LAG_MAX},
+    },
     service::usage::Usage,
 };
 
@@ -42,12 +42,8 @@ const REPORT_ELECTION_TIMEOUTS: u32 = 4;
 
 /// Interval between polls of a peer.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a member may lack a committed entry. With a longer lag, a `site` write times out.
-const LAG_MAX: Duration = CONFIRM_TIMEOUT;
 /// For this long after a peer has returned, its last failed probe may be from before.
 const PROBE_AGE_MAX: Duration = Duration::from_secs(6);
-/// For this long after its last log sync, a member without a leader may blame its disk.
-const SYNC_AGE_MAX: Duration = Duration::from_secs(12);
 
 /// Everything that changes together, so that reports are consistent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -361,7 +357,6 @@ impl Recovery {
         };
         let node = self.node().filter(|_| !promise.is_fenced() && pending.is_none());
         let config = &self.config;
-        let tls = self.certificates.inventory.report();
         let key_error = self.encryption.lock().startup_error.lock().clone();
         // A promotion skips a fenced member that reports an error, and it needs no key.
         let key_error = key_error.filter(|_| node.is_some());
@@ -372,8 +367,9 @@ impl Recovery {
         let damage = is_damaged.then(|| lifecycle::State::WaitingForRepair.to_string());
         let served_us = self.served.times.lock().own_us;
         let (disk, usage) = (self.disk.lock().clone(), self.usage.lock().clone());
+        let kubernetes = self.kubernetes.lock().clone();
+        let own = report::own(node.as_ref(), &self.certificates.inventory, &usage, &kubernetes);
         MemberReport {
-            build: Some(Build::current()),
             format_version_max: self.config.format_version_max,
             durability_settings: tripod_common::durability::settings(
                 config.default_durability,
@@ -402,28 +398,22 @@ impl Recovery {
             newest_epoch: promise.newest_epoch,
             decision: promise.decision,
             primary: Some(primary),
-            raft: node.as_ref().map(|node| self.raft_report(node)),
+            raft: node.as_ref().zip(own.raft).map(|(node, raft)| self.with_polls(node, raft)),
             log: summary.clone().and_then(Result::ok).flatten(),
             error: summary.and_then(Result::err).or(key_error).or(damage),
             join_error: self.join_error.lock().clone().filter(|_| member_id == 0),
             free_disk_bytes: disk.free_bytes,
             disk_error: disk.error,
-            near_limits: node.iter().flat_map(|node| usage.near_limits(node)).collect(),
-            memory_shortage: node.as_ref().and_then(|_| self.kubernetes.lock().memory_shortage()),
-            controller_failure: node.and_then(|_| self.kubernetes.lock().controller_failure()),
             archives,
-            certificates: tls.certificates,
-            trusted_cas: tls.trusted_cas,
-            certificate_errors: tls.certificate_errors,
             peers: self.other_members().map(|member| self.contact(&member)).collect(),
+            ..own
         }
     }
 
     /// A leader that has lost its quorum keeps sending heartbeats to the members that it reaches,
     /// and the last one counts for a while after it is fenced. Only its own report shows that it
     /// can no longer commit.
-    fn raft_report(&self, node: &RaftNode) -> RaftReport {
-        let mut report = local_raft_report(node);
+    fn with_polls(&self, node: &RaftNode, mut report: RaftReport) -> RaftReport {
         let leader = report.leader.map(|id| (node.config().cluster_id, id));
         let is_deposed = |peer: &MemberReport| {
             Some((peer.cluster_id, peer.member_id)) == leader && cannot_commit(peer, report.term)
@@ -477,56 +467,6 @@ impl Recovery {
 fn cannot_commit(leader: &MemberReport, term: u64) -> bool {
     let has_lost_quorum = |raft: &RaftReport| raft.term == term && raft.has_lost_quorum;
     leader.is_fenced() || leader.raft.as_ref().is_some_and(has_lost_quorum)
-}
-
-pub(in crate::server) fn local_raft_report(node: &RaftNode) -> RaftReport {
-    let (status, leader) = (node.status(), node.confirmed_leader());
-    let lags = |(id, member): &(&u64, &tripod_raft::MemberStatus)| {
-        status.leader == Some(status.node_id)
-            && **id != status.node_id
-            && node.lag(member.match_index.unwrap_or(0), status.committed_index).age > LAG_MAX
-    };
-    let lagging = status.members.iter().filter(lags).map(|(id, _)| *id).collect();
-    // A member that is cut off writes nothing, and so does not notice that its disk has recovered.
-    let is_measured = leader.is_some() || node.has_synced_within(SYNC_AGE_MAX);
-    let is_slow = |id: &u64| status.has_slow_disk(*id) && (is_measured || *id != status.node_id);
-    let state = node.state().read();
-    let member = |(id, member): (&u64, &tripod_raft::MemberStatus)| MembershipEntry {
-        id: *id,
-        name: state.member_attributes(*id).map(|member| member.name.clone()).unwrap_or_default(),
-        is_learner: member.is_learner,
-        peer_urls: member.peer.peer_urls.clone(),
-    };
-    RaftReport {
-        cluster_version: node.cluster_version(),
-        leader,
-        has_lost_quorum: status.leader == Some(status.node_id) && leader.is_none(),
-        term: status.term,
-        last_log_index: status.last_log_index,
-        applied_term: Some(status.applied_term),
-        // Read under the same lock as the revision, so that members can be compared.
-        applied_index: state.last_applied().map_or(0, |applied| applied.index),
-        revision: state.revision(),
-        alarms: state.alarms().iter().map(|(_, alarm)| alarm.name().to_owned()).collect(),
-        ack_set: state.remote_members().to_vec(),
-        promotions: state.promotions().to_vec(),
-        members: status.members.iter().map(member).collect(),
-        lagging,
-        is_stalled: leader == Some(status.node_id)
-            && node.lag(status.committed_index, status.last_log_index).age > LAG_MAX,
-        unreachable_peers: Vec::new(),
-        store_bytes: Some(state.size_in_use_bytes()),
-        quota_bytes: node.config().state.quota_bytes.unsigned_abs(),
-        slow_links: status
-            .unelectable_voters(Duration::from_millis(node.config().vote_timeout_ms())),
-        unstable_links: status
-            .members
-            .keys()
-            .copied()
-            .filter(|id| status.members[id].has_unstable_link)
-            .collect(),
-        slow_disks: status.members.keys().copied().filter(is_slow).collect(),
-    }
 }
 
 #[cfg(test)]

@@ -5,4 +5,5 @@ pub(super) mod drill;
 mod faults;
 pub(super) mod local_cluster;
 mod local_node;
+mod members;
 mod wan;

@@ -21,9 +21,12 @@ use tripod::centers::deploy::{
 };
 
 use self::application::{Application, ApplicationReport};
-use super::control::{self, FaultKind, Request};
+use super::{
+    control::{self, FaultKind, Request},
+    members,
+};
 use crate::{
-    center::{DEFAULT_DIR, render, status},
+    center::{DEFAULT_DIR, render},
     output,
     remote::RemoteClient,
 };
@@ -168,8 +171,8 @@ pub(in crate::center) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
     let fault = async {
         sleep(WARMUP).await;
         if args.fault == FaultKind::MoveLeader {
-            status::move_leader(&manifest, &args.dir, &planned.center).await?;
-            *leader.borrow_mut() = status::find_leader(&manifest, &args.dir).await?;
+            members::move_leader(&manifest, &args.dir, &planned.center).await?;
+            *leader.borrow_mut() = members::find_leader(&manifest, &args.dir).await?;
             return Ok(());
         }
         let request = Request::Drill {
@@ -190,7 +193,7 @@ pub(in crate::center) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
             control::check_running(&args.dir).await?;
             sleep(POLL_INTERVAL).await;
         }
-        *leader.borrow_mut() = status::find_leader(&manifest, &args.dir).await?;
+        *leader.borrow_mut() = members::find_leader(&manifest, &args.dir).await?;
         anyhow::Ok(())
     };
     let workload = async {
@@ -252,7 +255,7 @@ pub(in crate::center) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
 async fn wait_for_members(manifest: &Manifest, args: &DrillArgs) -> anyhow::Result<Vec<String>> {
     let started = Instant::now();
     loop {
-        let serving = status::serving_members(manifest, &args.dir).await?;
+        let serving = members::serving_members(manifest, &args.dir).await?;
         if serving.len() == manifest.members().count() || started.elapsed() >= ELECTION_GRACE {
             return Ok(serving);
         }
@@ -310,7 +313,7 @@ async fn wait_for_preferred_leader(
 ) -> anyhow::Result<Option<Duration>> {
     let started = Instant::now();
     while started.elapsed() < FAILBACK_TIMEOUT {
-        let leader = status::find_leader(manifest, &args.dir).await?;
+        let leader = members::find_leader(manifest, &args.dir).await?;
         if leader.is_some_and(|(_, center)| center == preferred_center) {
             return Ok(Some(started.elapsed() + WARMUP));
         }

@@ -27,10 +27,11 @@ use super::{
     control::{ControlSocket, Request, Response},
     faults::{Faults, MachineState},
     local_node::{self, LocalNode},
+    members,
     wan::{self, Wan},
 };
 use crate::{
-    center::{kubernetes, render, status},
+    center::{kubernetes, render},
     output,
     signals::StopSignals,
 };
@@ -119,7 +120,7 @@ async fn report_startup(manifest: &Manifest, dir: &Path) -> anyhow::Result<()> {
         dir.display()
     ));
     let progress = Progress { manifest, dir, started: Instant::now() };
-    progress.wait_for_all("members", LOG_FILE, || status::serving_members(manifest, dir)).await?;
+    progress.wait_for_all("members", LOG_FILE, || members::serving_members(manifest, dir)).await?;
     let mut kubectl_hint = String::new();
     if manifest.kubernetes {
         while !kubernetes::export_kubeconfig(manifest, dir)? {

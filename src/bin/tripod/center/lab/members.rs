@@ -4,54 +4,33 @@ use std::{path::Path, time::Duration};
 
 use anyhow::Context as _;
 use futures::future::join_all;
-use tokio::time::timeout;
-use tripod::centers::deploy::{
-    manifest::{Center, Manifest, Member},
-    rendered,
+use tripod::{
+    centers::{
+        deploy::{manifest::Manifest, rendered},
+        protocol::MemberReport,
+    },
+    config::CenterMember,
 };
-use tripod_proto::etcdserverpb::StatusResponse;
 
-use super::render;
-use crate::remote::RemoteClient;
+use crate::{
+    center::{observe::fetch_status, render},
+    remote::RemoteClient,
+};
 
 /// A member that does not respond within this time is reported as unreachable.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A member and its status, if it responded.
-struct MemberStatus<'a> {
-    center: &'a Center,
-    member: &'a Member,
-    status: Option<StatusResponse>,
-}
-
-impl MemberStatus<'_> {
-    fn is_leader(&self) -> bool {
-        self.status.as_ref().is_some_and(|status| {
-            let id = status.header.as_ref().map_or(0, |header| header.member_id);
-            id != 0 && status.leader == id
-        })
-    }
-}
-
-/// Queries all members of the manifest concurrently.
-async fn query_members<'a>(
-    manifest: &'a Manifest,
+/// Returns the members that serve clients, each with its report, in the order of the manifest.
+async fn query(
+    manifest: &Manifest,
     dir: &Path,
-) -> anyhow::Result<Vec<MemberStatus<'a>>> {
-    let cluster_client = RemoteClient::new(&render::read_client_env(dir)?)?;
-    let query = |(center, member): (&'a Center, &'a Member)| {
-        let client = cluster_client.for_endpoint(&rendered::client_url(manifest, member));
-        async move {
-            let status = match client {
-                Ok(client) => {
-                    timeout(STATUS_TIMEOUT, client.status()).await.ok().and_then(Result::ok)
-                }
-                Err(_) => None,
-            };
-            MemberStatus { center, member, status }
-        }
-    };
-    Ok(join_all(manifest.members().map(query)).await)
+) -> anyhow::Result<Vec<(CenterMember, MemberReport)>> {
+    let client = &RemoteClient::new(&render::read_client_env(dir)?)?;
+    let queries = rendered::center_members(manifest).into_iter().map(|member| async move {
+        let status = fetch_status(client, &member, STATUS_TIMEOUT).await?;
+        Some((member, MemberReport::from_status(status, Vec::new())))
+    });
+    Ok(join_all(queries).await.into_iter().flatten().collect())
 }
 
 /// Returns the names of the members that are reachable and have a leader.
@@ -59,10 +38,8 @@ pub(super) async fn serving_members(
     manifest: &Manifest,
     dir: &Path,
 ) -> anyhow::Result<Vec<String>> {
-    let statuses = query_members(manifest, dir).await?;
-    let is_serving =
-        |entry: &&MemberStatus<'_>| entry.status.as_ref().is_some_and(|status| status.leader != 0);
-    Ok(statuses.iter().filter(is_serving).map(|entry| entry.member.name.clone()).collect())
+    let members = query(manifest, dir).await?.into_iter();
+    Ok(members.filter_map(|(member, report)| report.leader().map(|_| member.name)).collect())
 }
 
 /// Returns the names of the leader and its center.
@@ -70,9 +47,8 @@ pub(super) async fn find_leader(
     manifest: &Manifest,
     dir: &Path,
 ) -> anyhow::Result<Option<(String, String)>> {
-    let statuses = query_members(manifest, dir).await?;
-    let leader = newest_leader(&statuses);
-    Ok(leader.map(|leader| (leader.member.name.clone(), leader.center.name.clone())))
+    let members = query(manifest, dir).await?;
+    Ok(newest_leader(&members).map(|leader| (leader.name.clone(), leader.center.clone())))
 }
 
 /// Transfers leadership to a voter in `target_center`.
@@ -84,24 +60,20 @@ pub(super) async fn move_leader(
     dir: &Path,
     target_center: &str,
 ) -> anyhow::Result<()> {
-    let statuses = query_members(manifest, dir).await?;
-    let leader = newest_leader(&statuses).context("the cluster has no leader")?;
-    let is_candidate =
-        |entry: &&MemberStatus<'_>| entry.center.name == target_center && !entry.member.learner;
-    let status = statuses.iter().filter(is_candidate).find_map(|entry| entry.status.as_ref());
-    let target = status.and_then(|status| status.header.as_ref());
-    let target =
+    let members = query(manifest, dir).await?;
+    let leader = newest_leader(&members).context("the cluster has no leader")?;
+    let is_voter = |name: &str| manifest.members().any(|(_, it)| it.name == name && !it.learner);
+    let target = members.iter().find(|(it, _)| it.center == target_center && is_voter(&it.name));
+    let (_, target) =
         target.with_context(|| format!("center {target_center} has no reachable voter"))?;
     let client = RemoteClient::new(&render::read_client_env(dir)?)?;
-    client
-        .for_endpoint(&rendered::client_url(manifest, leader.member))?
-        .move_leader(target.member_id)
-        .await
+    client.for_endpoint(&leader.client_url.to_string())?.move_leader(target.member_id).await
 }
 
 /// Returns the leader with the highest term, since a partitioned leader may not know that it was
 /// deposed.
-fn newest_leader<'a, 'b>(statuses: &'a [MemberStatus<'b>]) -> Option<&'a MemberStatus<'b>> {
-    let leaders = statuses.iter().filter(|entry| entry.is_leader());
-    leaders.max_by_key(|entry| entry.status.as_ref().map_or(0, |status| status.raft_term))
+fn newest_leader(members: &[(CenterMember, MemberReport)]) -> Option<&CenterMember> {
+    let leaders = members.iter().filter(|(_, report)| report.is_leader());
+    let newest = leaders.max_by_key(|(_, report)| report.raft.as_ref().map(|raft| raft.term));
+    newest.map(|(member, _)| member)
 }
