@@ -413,6 +413,19 @@ mod tests {
         assert!(config.contains(line), "{config}");
     }
 
+    /// `apply` restarts every member whose file differs from the one that it has.
+    #[test]
+    fn renders_the_same_file_as_the_previous_release() {
+        let example = include_str!("../../../examples/three-center/city-kubernetes.yaml");
+        let manifest =
+            Manifest::parse(&[example, include_str!("testdata/options.yaml")].concat()).unwrap();
+        let text = file(&machines(&manifest, ClusterState::New)[0], CONFIG_FILE);
+        assert_eq!(text, include_str!("testdata/p1.yaml"));
+        let (center, member) = manifest.members().next().unwrap();
+        let read = crate::config::flags::file::parse(&text, CONFIG_FILE, &mut Vec::new()).unwrap();
+        assert_eq!(settings(&manifest, center, member).config().unwrap(), read);
+    }
+
     #[test]
     fn renders_limits() {
         let limits =

@@ -74,6 +74,8 @@ impl Manifest {
             let parsed = match file::target(key) {
                 None => Err("it is not a key of tripod.yaml".into()),
                 Some(key) if DERIVED.contains(&key) => Err(OVERRIDDEN.into()),
+                // It differs between the members, and only the first one is checked.
+                _ if self.kubernetes && key == "orchestrator-listen" => Err(OVERRIDDEN.into()),
                 Some("force-new-cluster") => {
                     Err("it would split the cluster at every start".into())
                 }
