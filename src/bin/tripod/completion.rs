@@ -25,8 +25,7 @@ pub(super) fn all_commands(cli: Command) -> Command {
     let global_flags = ctl.get_arguments().filter(|arg| arg.is_global_set()).cloned();
     let snapshot = ctl.find_subcommand("snapshot").expect("ctl has this command");
     let snapshot = snapshot.clone().args(global_flags);
-    cli
-        .mut_subcommand("serve", |_| serve_command())
+    cli.mut_subcommand("serve", |_| serve_command())
         .mut_subcommand("snapshot", |_| snapshot)
         .mut_subcommand("diff", |_| diff)
         .mut_subcommand("undo", |_| undo)
@@ -43,8 +42,5 @@ fn serve_command() -> Command {
         Some(if flag.kind == Kind::Bool { arg.action(clap::ArgAction::SetTrue) } else { arg })
     });
     let file = clap::Arg::new("config-file").long("config-file").help("Configuration file.");
-    Command::new("serve")
-        .about("Run a member with etcd-compatible flags")
-        .arg(file)
-        .args(args)
+    Command::new("serve").about("Run a member with etcd-compatible flags").arg(file).args(args)
 }

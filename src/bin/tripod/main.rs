@@ -23,6 +23,9 @@ mod kubernetes;
 mod logging;
 mod migrate;
 mod output;
+#[cfg(test)]
+#[cfg(feature = "agent")]
+mod reference;
 mod remote;
 mod rotate;
 mod serve;
@@ -43,7 +46,7 @@ use without_kubernetes as kubernetes;
 const DEFAULT_DIR: &str = "tripod-centers";
 /// The command failed.
 const EXIT_FAILURE: u8 = 1;
-/// The command line is invalid.
+/// The command line, the environment or the configuration file is invalid.
 const EXIT_USAGE: u8 = 2;
 
 /// An etcd-compatible key-value store. Starts a three-member development cluster if no command is

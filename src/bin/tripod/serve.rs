@@ -9,7 +9,10 @@ use std::{
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tripod::{
-    config::{Config, flags::{self, Notice, Parsed}},
+    config::{
+        Config,
+        flags::{self, Notice, Parsed},
+    },
     server::{
         Dependencies, Member, StartError, State,
         lifecycle::{self, Host},
@@ -17,8 +20,7 @@ use tripod::{
 };
 
 use super::{
-    EXIT_FAILURE, EXIT_USAGE, dns,
-    logging, runtime,
+    EXIT_FAILURE, EXIT_USAGE, dns, logging, runtime,
     signals::{self, StopSignals},
     systemd, version,
 };
