@@ -11,10 +11,7 @@ use tripod_proto::{
     etcdserverpb::{AlarmMember, AlarmType, HashKvResponse, MigrateResponse, ResponseHeader},
     mvccpb::Event,
 };
-use tripod_storage::{
-    LeaseId, Revision,
-    migration::{RetainedKeys, Step},
-};
+use tripod_storage::{LeaseId, Revision, etcd::RetainedKeys, migration::Step};
 
 use super::error::Result;
 

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::LeaseChange;
-use crate::{LeaseId, apply::LeaseInfo};
+use crate::{LeaseId, lease::LeaseInfo};
 
 /// Time between checkpoints of one lease in milliseconds (etcd's five minutes).
 pub const CHECKPOINT_INTERVAL_MS: u64 = 5 * 60 * 1000;
@@ -273,13 +273,6 @@ impl Lessor {
             self.deadlines.iter().map(|(&id, deadline)| (deadline.expires_ms, id)).collect();
         all.sort_unstable();
         all.into_iter().map(|(_, id)| id).collect()
-    }
-
-    /// Returns the next time at which [`Lessor::expired`] or [`Lessor::checkpoints_due`] has work.
-    #[must_use]
-    pub fn next_due_ms(&self) -> Option<u64> {
-        let first = |set: &BTreeSet<(u64, LeaseId)>| set.first().map(|&(time_ms, _)| time_ms);
-        first(&self.by_due).into_iter().chain(first(&self.by_checkpoint)).min()
     }
 }
 

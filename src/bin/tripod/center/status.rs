@@ -1,107 +1,130 @@
-//! Finds the serving members and the leader of a deployment, for `up` and `drill`.
+//! `tripod center status`: prints the library's assessment of a cluster.
 
-use std::{path::Path, time::Duration};
+use std::path::PathBuf;
 
-use anyhow::Context as _;
-use futures::future::join_all;
-use tokio::time::timeout;
-use tripod::centers::deploy::{
-    manifest::{Center, Manifest, Member},
-    rendered,
+use anyhow::{Context as _, ensure};
+use tripod::centers::status::{
+    Assessment, Health, LinkState, MemberAssessment, MemberState, assess,
 };
-use tripod_proto::etcdserverpb::StatusResponse;
 
-use super::render;
-use crate::remote::RemoteClient;
+use super::{expiry, observe, restart};
+use crate::output;
 
-/// A member that does not respond within this time is reported as unreachable.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A member and its status, if it responded.
-struct MemberStatus<'a> {
-    center: &'a Center,
-    member: &'a Member,
-    status: Option<StatusResponse>,
+/// Arguments of `center status`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct StatusArgs {
+    /// Directory created by 'apply', 'render' or 'up' [default: tripod-centers, unless
+    /// ETCDCTL_ENDPOINTS names another cluster]
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Comma-separated client URLs of a cluster without a manifest; credentials are taken from the
+    /// ETCDCTL_* variables [default without a directory: those of 'tripod ctl']
+    #[arg(long, value_name = "URLS", conflicts_with = "dir")]
+    endpoints: Option<String>,
+    /// Print the status as JSON
+    #[arg(long)]
+    json: bool,
+    /// Only check that this member is safe to restart; fails with the reason if it is not
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["json", "restart_next"])]
+    safe_to_restart: Option<String>,
+    /// Only print the member to upgrade next, or nothing if the upgrade is complete; fails with the
+    /// reason if it must wait
+    #[arg(long, conflicts_with = "json")]
+    restart_next: bool,
 }
 
-impl MemberStatus<'_> {
-    fn is_leader(&self) -> bool {
-        self.status.as_ref().is_some_and(|status| {
-            let id = status.header.as_ref().map_or(0, |header| header.member_id);
-            id != 0 && status.leader == id
-        })
-    }
-}
-
-/// Queries all members of the manifest concurrently.
-async fn query_members<'a>(
-    manifest: &'a Manifest,
-    dir: &Path,
-) -> anyhow::Result<Vec<MemberStatus<'a>>> {
-    let cluster_client = RemoteClient::new(&render::read_client_env(dir)?)?;
-    let query = |(center, member): (&'a Center, &'a Member)| {
-        let client = cluster_client.for_endpoint(&rendered::client_url(manifest, member));
-        async move {
-            let status = match client {
-                Ok(client) => {
-                    timeout(STATUS_TIMEOUT, client.status()).await.ok().and_then(Result::ok)
-                }
-                Err(_) => None,
-            };
-            MemberStatus { center, member, status }
-        }
-    };
-    Ok(join_all(manifest.members().map(query)).await)
-}
-
-/// Returns the names of the members that are reachable and have a leader.
-pub(super) async fn serving_members(
-    manifest: &Manifest,
-    dir: &Path,
-) -> anyhow::Result<Vec<String>> {
-    let statuses = query_members(manifest, dir).await?;
-    let is_serving =
-        |entry: &&MemberStatus<'_>| entry.status.as_ref().is_some_and(|status| status.leader != 0);
-    Ok(statuses.iter().filter(is_serving).map(|entry| entry.member.name.clone()).collect())
-}
-
-/// Returns the names of the leader and its center.
-pub(super) async fn find_leader(
-    manifest: &Manifest,
-    dir: &Path,
-) -> anyhow::Result<Option<(String, String)>> {
-    let statuses = query_members(manifest, dir).await?;
-    let leader = newest_leader(&statuses);
-    Ok(leader.map(|leader| (leader.member.name.clone(), leader.center.name.clone())))
-}
-
-/// Transfers leadership to a voter in `target_center`.
+/// Prints the cluster's status.
 ///
 /// # Errors
-/// Fails if there is no leader or the center has no reachable voter.
-pub(super) async fn move_leader(
-    manifest: &Manifest,
-    dir: &Path,
-    target_center: &str,
-) -> anyhow::Result<()> {
-    let statuses = query_members(manifest, dir).await?;
-    let leader = newest_leader(&statuses).context("the cluster has no leader")?;
-    let is_candidate =
-        |entry: &&MemberStatus<'_>| entry.center.name == target_center && !entry.member.learner;
-    let status = statuses.iter().filter(is_candidate).find_map(|entry| entry.status.as_ref());
-    let target = status.and_then(|status| status.header.as_ref());
-    let target =
-        target.with_context(|| format!("center {target_center} has no reachable voter"))?;
-    let client = RemoteClient::new(&render::read_client_env(dir)?)?;
-    client
-        .for_endpoint(&rendered::client_url(manifest, leader.member))?
-        .move_leader(target.member_id)
-        .await
+/// Fails after printing it unless the cluster is healthy, so that scripts can detect that.
+pub(super) async fn show(args: &StatusArgs) -> anyhow::Result<()> {
+    let assessment = assess(&match (&args.endpoints, super::deployment_dir(args.dir.as_deref())) {
+        (Some(endpoints), _) => Box::pin(observe::endpoints(endpoints)).await?,
+        (None, Some(dir)) => Box::pin(observe::deployment(dir)).await?,
+        (None, None) => {
+            let endpoints = std::env::var("ETCDCTL_ENDPOINTS");
+            let observed =
+                Box::pin(observe::endpoints(endpoints.as_deref().unwrap_or("127.0.0.1:2379")));
+            observed.await.context("cannot find a cluster; pass --dir or --endpoints")?
+        }
+    });
+    if let Some(name) = &args.safe_to_restart {
+        return restart::check(&assessment.upgrade, name);
+    }
+    if args.restart_next {
+        if let Some(name) = restart::next(&assessment.upgrade)? {
+            output::print_line(name);
+        }
+        return Ok(());
+    }
+    let text =
+        if args.json { serde_json::to_string_pretty(&assessment)? } else { format(&assessment) };
+    output::print_line(&text);
+    let Assessment { cluster, health, .. } = assessment;
+    ensure!(health == Health::Healthy, "cluster {cluster} is not healthy");
+    Ok(())
 }
 
-/// Returns the leader with the highest term, since a partitioned leader may not know that it was
-/// deposed.
-fn newest_leader<'a, 'b>(statuses: &'a [MemberStatus<'b>]) -> Option<&'a MemberStatus<'b>> {
-    let leaders = statuses.iter().filter(|entry| entry.is_leader());
-    leaders.max_by_key(|entry| entry.status.as_ref().map_or(0, |status| status.raft_term))
+fn or_unknown(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "?".to_owned(), |value| value.to_string())
+}
+
+fn format(assessment: &Assessment) -> String {
+    let Assessment { cluster, summary, alarms, members, links, rpo, problems, .. } = assessment;
+    let alarms = if alarms.is_empty() { "none".to_owned() } else { alarms.join(", ") };
+    let (epoch, revision) = (or_unknown(assessment.epoch), or_unknown(assessment.revision));
+    let version = or_unknown(assessment.upgrade.cluster_version);
+    let headings =
+        ["member", "center", "site", "state", "build", "format", "epoch", "lag (entries)"];
+    let links = links.iter().map(|link| {
+        let state = match (link.state, link.round_trip_ms) {
+            (LinkState::Up, Some(ms)) => format!("up ({ms:.1} ms)"),
+            (state, _) => format!("{state:?}").to_lowercase(),
+        };
+        format!("Link {}: {state}", link.centers.join(" - "))
+    });
+    let rpo = rpo.iter().map(|rpo| {
+        let event = if rpo.writes.is_some() { "fails now" } else { "does not return" };
+        format!("RPO if site {} {event}: {}", rpo.site, rpo.description)
+    });
+    let primary = assessment.primary_site.iter().map(|site| format!("Primary site: {site}"));
+    let problems = problems.iter().map(|problem| format!("- {}", problem.message));
+    let next =
+        assessment.next.iter().map(|next| format!("Next: {}\n  {}", next.reason, next.command));
+    let sections: &[Vec<String>] = &[
+        vec![format!(
+            "Cluster {cluster}: {summary}\nEpoch {epoch}, revision {revision}, \
+             cluster version {version}, alarms: {alarms}"
+        )],
+        vec![output::table(&headings, &members.iter().map(row).collect::<Vec<_>>())],
+        primary.chain(links).chain(rpo).chain(restart::describe(&assessment.upgrade)).collect(),
+        problems.chain(members.iter().filter_map(explain)).collect(),
+        expiry::format(assessment),
+        next.collect(),
+    ];
+    let sections = sections.iter().filter(|lines| !lines.is_empty()).map(|lines| lines.join("\n"));
+    sections.collect::<Vec<_>>().join("\n\n")
+}
+
+fn row(member: &MemberAssessment) -> Vec<String> {
+    let MemberAssessment { name, center, site, state, epoch, lag_entries, .. } = member.clone();
+    let (build, format) =
+        (or_unknown(member.build_version.as_ref()), or_unknown(member.format_version));
+    vec![
+        name,
+        center,
+        site,
+        state.name().to_owned(),
+        build,
+        format,
+        or_unknown(epoch),
+        or_unknown(lag_entries),
+    ]
+}
+
+/// Describes a member's error, such as a refused connection or an expired certificate.
+fn explain(member: &MemberAssessment) -> Option<String> {
+    let contact = member.last_contact_ms.filter(|_| member.state == MemberState::Unreachable);
+    let contact = contact.map(|ms| format!("; last contact {} s ago", ms / 1_000));
+    Some(format!("- {}: {}{}", member.name, member.error.as_ref()?, contact.unwrap_or_default()))
 }

@@ -19,8 +19,8 @@ use tripod_storage::{
     apply::{LastApplied, Options, StateMachine},
     command::{AlarmAction, AlarmKind, Put, Range},
     engine::MemoryEngine,
-    etcd::{BackupMetadata, BackupWriter},
-    migration::{PART_BYTES_MAX, RetainedKeys, Step},
+    etcd::{BackupMetadata, BackupWriter, RetainedKeys},
+    migration::{PART_BYTES_MAX, Step},
     types::KeyRange,
 };
 
