@@ -195,7 +195,7 @@ fn create(args: &CreateArgs, now: i64) -> anyhow::Result<String> {
     } else {
         format!(
             "\nMember flags: --cert-file {cert} --key-file {key} --trusted-ca-file {ca} \
-                 --client-cert-auth, and their --peer-* equivalents\n"
+             --client-cert-auth, and their --peer-* equivalents\n"
         )
     };
     Ok(format!(
