@@ -21,7 +21,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-pub use event::{Event, ObjectRef, Stage, User};
+pub(crate) use event::{Event, ObjectRef, Stage, User};
 use file::RotatingFile;
 use jiff::Timestamp;
 use parking_lot::{Condvar, Mutex};
@@ -45,11 +45,11 @@ const CLIENT_CLOSED_REQUEST: u16 = 499;
 ///
 /// Dropping the last handle writes the queued events, and blocks for at most five seconds.
 #[derive(Clone, Debug, Default)]
-pub struct AuditLog(Option<Arc<Writer>>);
+pub(crate) struct AuditLog(Option<Arc<Writer>>);
 
 /// The numbers of events since the log was opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Counts {
+pub(crate) struct Counts {
     /// All events.
     pub events: u64,
     /// Events that were dropped because the disk failed or was too slow.
@@ -83,7 +83,7 @@ impl AuditLog {
     ///
     /// # Errors
     /// Fails if the file or its directory cannot be created.
-    pub fn open(config: &AuditLogConfig) -> io::Result<Self> {
+    pub(crate) fn open(config: &AuditLogConfig) -> io::Result<Self> {
         if config.path.as_os_str().is_empty() {
             return Ok(Self::default());
         }
@@ -98,13 +98,13 @@ impl AuditLog {
 
     /// Returns whether events are written anywhere.
     #[must_use]
-    pub fn is_enabled(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         self.0.is_some()
     }
 
     /// Returns the event counts, or `None` if the log is disabled.
     #[must_use]
-    pub fn counts(&self) -> Option<Counts> {
+    pub(crate) fn counts(&self) -> Option<Counts> {
         let Shared { events, dropped, .. } = &*self.0.as_ref()?.shared;
         Some(Counts {
             events: events.load(Ordering::Relaxed),
@@ -114,7 +114,7 @@ impl AuditLog {
 
     /// Starts the record of a request that has just arrived.
     #[must_use]
-    pub fn start(&self, event: Event) -> Record {
+    pub(crate) fn start(&self, event: Event) -> Record {
         Record {
             log: self.clone(),
             event,
@@ -188,7 +188,7 @@ impl Drop for Writer {
 
 /// A request in progress. Its event is logged when it is dropped.
 #[derive(Debug)]
-pub struct Record {
+pub(crate) struct Record {
     log: AuditLog,
     /// What is known about the request so far.
     pub event: Event,
@@ -198,7 +198,7 @@ pub struct Record {
 
 impl Record {
     /// Sets the outcome. `code` is an HTTP status. Without this, the request counts as canceled.
-    pub fn respond(&mut self, stage: Stage, code: u16) {
+    pub(crate) fn respond(&mut self, stage: Stage, code: u16) {
         (self.stage, self.code) = (stage, code);
     }
 }

@@ -41,7 +41,7 @@ use jwt::KeyRing;
 use password::Hasher;
 use tokens::Tokens;
 
-pub use jwt::KeyError;
+pub(crate) use jwt::KeyError;
 pub(crate) use password::Busy;
 
 /// Maximum token length.
@@ -53,7 +53,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Authentication settings.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub(crate) struct Options {
     /// Token type.
     pub token: AuthToken,
     /// Lifetime of a simple token after its last use.
@@ -107,7 +107,7 @@ pub enum TokenError {
 
 /// Issues and verifies tokens and hashes passwords for one member.
 #[derive(Debug)]
-pub struct AuthService {
+pub(crate) struct AuthService {
     node: RaftNode,
     enabled: Arc<AtomicBool>,
     provider: TokenProvider,
@@ -127,7 +127,7 @@ impl AuthService {
     ///
     /// # Errors
     /// Returns [`KeyError`] if the JWT keys cannot be loaded.
-    pub fn new(node: RaftNode, options: &Options) -> Result<Arc<Self>, KeyError> {
+    pub(crate) fn new(node: RaftNode, options: &Options) -> Result<Arc<Self>, KeyError> {
         let enabled = node.state().read().auth_enabled_flag();
         let provider = match &options.token {
             AuthToken::Simple => TokenProvider::Simple(Mutex::new(Tokens::new(options.token_ttl))),

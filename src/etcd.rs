@@ -2,11 +2,12 @@
 //! [`transport`](tripod_net::transport) handles the connections.
 
 mod convert;
-pub mod descriptors;
-pub mod error;
-pub mod gateway;
-pub mod grpc;
+pub(crate) mod descriptors;
+pub(crate) mod error;
+pub(crate) mod gateway;
+pub(crate) mod grpc;
 pub(crate) mod http;
+#[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "exported for fuzzing"))]
 pub mod json;
 mod kv;
-pub mod v2;
+pub(crate) mod v2;

@@ -54,26 +54,22 @@
 //! The default is all of them.
 
 mod api;
+mod audit;
+mod auth;
 pub mod config;
 #[cfg(feature = "centers")]
 pub mod deployment;
 mod embed;
+mod etcd;
+mod metrics;
 
-// Internal modules, shared with the binary, tests and benchmarks. They are not a stable API.
-#[doc(hidden)]
-pub mod audit;
-#[doc(hidden)]
-pub mod auth;
+// Internal modules, shared with the binary. They are not a stable API.
 #[doc(hidden)]
 pub mod backup;
 #[doc(hidden)]
 pub mod centers;
 #[doc(hidden)]
 pub mod encryption;
-#[doc(hidden)]
-pub mod etcd;
-#[doc(hidden)]
-pub mod metrics;
 #[doc(hidden)]
 pub mod server;
 #[doc(hidden)]
@@ -83,6 +79,10 @@ pub mod service;
 pub mod undo;
 #[doc(hidden)]
 pub mod version;
+
+#[cfg(feature = "testing")]
+#[doc(hidden)]
+pub use etcd::json;
 
 pub use api::{
     CasOutcome, Client, Compare, CompareOp, Delete, DeleteResponse, ElectionObserver, Error,

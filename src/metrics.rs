@@ -6,7 +6,7 @@
 //! omitted. `docs/metrics.md` lists both.
 
 mod backups;
-pub mod calls;
+pub(crate) mod calls;
 mod certificates;
 mod components;
 mod families;
@@ -14,7 +14,7 @@ mod process;
 mod reports;
 mod text;
 
-pub use self::{
+pub(crate) use self::{
     families::{HealthCounts, MetricsSource},
     text::CONTENT_TYPE,
 };

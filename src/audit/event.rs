@@ -19,7 +19,7 @@ const TRUNCATED: &str = "...TRUNCATED";
 
 /// The point in a request's life at which it is logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub enum Stage {
+pub(crate) enum Stage {
     /// A watch or a stream has been opened.
     ResponseStarted,
     /// The request has ended.
@@ -29,7 +29,7 @@ pub enum Stage {
 /// The metadata of a request.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Event {
+pub(crate) struct Event {
     /// A UUID that identifies the request.
     #[serde(rename = "auditID")]
     pub audit_id: String,
@@ -66,7 +66,7 @@ pub struct Event {
 
 /// An identity.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct User {
+pub(crate) struct User {
     /// The user's name.
     #[serde(skip_serializing_if = "String::is_empty", serialize_with = "bounded")]
     pub username: String,
@@ -84,7 +84,7 @@ pub struct User {
 impl User {
     /// Returns the holder of a client certificate of the store, or the anonymous user.
     #[must_use]
-    pub fn from_certificate(context: &CallContext) -> Self {
+    pub(crate) fn from_certificate(context: &CallContext) -> Self {
         let Some(subject) = &context.certificate else {
             return Self { username: "system:anonymous".to_owned(), ..Self::default() };
         };
@@ -96,8 +96,7 @@ impl User {
 /// The target of a request. Fields that do not apply are empty.
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[expect(missing_docs, reason = "the fields of Kubernetes' ObjectReference")]
-pub struct ObjectRef {
+pub(crate) struct ObjectRef {
     pub resource: String,
     #[serde(skip_serializing_if = "String::is_empty", serialize_with = "bounded")]
     pub namespace: String,
@@ -114,7 +113,7 @@ pub struct ObjectRef {
 impl ObjectRef {
     /// Refers to something that the store administers, such as a member, a user or a snapshot.
     #[must_use]
-    pub fn in_store(resource: &str, name: String) -> Self {
+    pub(crate) fn in_store(resource: &str, name: String) -> Self {
         let api_group = "store.tripod.io".to_owned();
         Self { resource: resource.to_owned(), name, api_group, ..Self::default() }
     }
@@ -139,7 +138,7 @@ struct Line<'a> {
 impl Event {
     /// Describes a request that arrives now.
     #[must_use]
-    pub fn new(verb: String, request_uri: String, remote: Option<SocketAddr>) -> Self {
+    pub(crate) fn new(verb: String, request_uri: String, remote: Option<SocketAddr>) -> Self {
         Self {
             audit_id: random_uuid(),
             request_uri,
@@ -157,7 +156,7 @@ impl Event {
 
     /// Describes an HTTP request that arrives now.
     #[must_use]
-    pub fn from_http<B>(request: &hyper::Request<B>, remote: Option<SocketAddr>) -> Self {
+    pub(crate) fn from_http<B>(request: &hyper::Request<B>, remote: Option<SocketAddr>) -> Self {
         let uri = request.uri().path_and_query().map(ToString::to_string).unwrap_or_default();
         let agent = request.headers().get(hyper::header::USER_AGENT);
         let agent = agent.map(|agent| String::from_utf8_lossy(agent.as_bytes()).into_owned());

@@ -19,7 +19,7 @@ use super::TokenError;
 use crate::config::JwtOptions;
 
 pub(super) use key_ring::KeyRing;
-pub use keys::KeyError;
+pub(crate) use keys::KeyError;
 
 /// etcd's JWT claims.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -21,7 +21,7 @@ struct File {
 
 /// An index of protobuf files, symbols, services and methods.
 #[derive(Debug)]
-pub struct Descriptors {
+pub(crate) struct Descriptors {
     files: Vec<File>,
     /// Maps a fully qualified name to an index into `files`.
     symbols: HashMap<String, usize>,
@@ -31,7 +31,7 @@ pub struct Descriptors {
 
 impl Descriptors {
     /// Returns the descriptors compiled into this binary.
-    pub fn compiled() -> &'static Self {
+    pub(crate) fn compiled() -> &'static Self {
         static COMPILED: OnceLock<Descriptors> = OnceLock::new();
         COMPILED.get_or_init(|| {
             let set = FileDescriptorSet::decode(DESCRIPTORS);
@@ -111,22 +111,22 @@ impl Descriptors {
     }
 
     /// Returns the fully qualified names of all services.
-    pub fn services(&self) -> &[String] {
+    pub(crate) fn services(&self) -> &[String] {
         &self.services
     }
 
     /// Returns the methods of all services.
-    pub fn methods(&self) -> &[MethodName] {
+    pub(crate) fn methods(&self) -> &[MethodName] {
         &self.methods
     }
 
     /// Returns whether the fully qualified `symbol` is defined.
-    pub fn contains_symbol(&self, symbol: &str) -> bool {
+    pub(crate) fn contains_symbol(&self, symbol: &str) -> bool {
         self.symbols.contains_key(symbol)
     }
 
     /// Returns the encoded file `name` followed by its transitive imports, without duplicates.
-    pub fn file(&self, name: &str) -> Option<Vec<Bytes>> {
+    pub(crate) fn file(&self, name: &str) -> Option<Vec<Bytes>> {
         let first = self.files.iter().position(|file| file.name == name)?;
         let mut seen = BTreeSet::from([first]);
         let mut order = vec![first];
@@ -142,7 +142,7 @@ impl Descriptors {
     }
 
     /// Like [`Descriptors::file`], for the file that defines `symbol`.
-    pub fn file_containing_symbol(&self, symbol: &str) -> Option<Vec<Bytes>> {
+    pub(crate) fn file_containing_symbol(&self, symbol: &str) -> Option<Vec<Bytes>> {
         let file_index = *self.symbols.get(symbol)?;
         self.file(&self.files[file_index].name)
     }

@@ -17,7 +17,7 @@ const LEARNER_PRECONDITION_MINOR: u8 = 6;
 /// Returns the HTTP status that the JSON gateway uses for `code`.
 ///
 /// Source: responses of etcd 3.5.1, and grpc-gateway's mapping for the remaining codes.
-pub fn http_status(code: Code) -> StatusCode {
+pub(crate) fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
         Code::Cancelled => StatusCode::REQUEST_TIMEOUT,
@@ -79,7 +79,7 @@ fn grpc_code(rejected: &Rejected) -> Code {
 
 /// Adjusts `status` to the code that this client version expects.
 #[must_use]
-pub fn adapt_for_client(status: Status, client: ClientVersion) -> Status {
+pub(crate) fn adapt_for_client(status: Status, client: ClientVersion) -> Status {
     let is_newer = client.minor().is_some_and(|minor| minor >= LEARNER_PRECONDITION_MINOR);
     if is_newer && status.cause == Some(Cause::Learner) {
         return Status { code: Code::FailedPrecondition, ..status };
@@ -88,7 +88,7 @@ pub fn adapt_for_client(status: Status, client: ClientVersion) -> Status {
 }
 
 /// Encodes the JSON body of a failed call in etcd 3.5's format, a superset of 3.6's.
-pub fn json_body(status: &Status) -> Vec<u8> {
+pub(crate) fn json_body(status: &Status) -> Vec<u8> {
     let mut body = Vec::with_capacity(2 * status.message.len() + 40);
     body.extend_from_slice(b"{\"error\":");
     put_string(&mut body, status.message.as_bytes());
@@ -99,7 +99,7 @@ pub fn json_body(status: &Status) -> Vec<u8> {
 }
 
 /// Encodes the JSON line that terminates a failed streaming call.
-pub fn json_stream_body(status: &Status) -> Vec<u8> {
+pub(crate) fn json_stream_body(status: &Status) -> Vec<u8> {
     let http = http_status(status.code);
     let mut body = Vec::with_capacity(status.message.len() + 96);
     let prefix = format!(

@@ -48,7 +48,7 @@ pub(crate) use self::{
     access::BrowserAccess,
     ui::{UI_DATA_PATH, serve as serve_ui},
 };
-pub use self::{health::HealthSource, monitor::MetricsHandler, observe::Observer};
+pub(crate) use self::{health::HealthSource, monitor::MetricsHandler, observe::Observer};
 use super::{
     http::{
         body::BODY_TIMEOUT,
@@ -60,7 +60,7 @@ use super::{
 
 /// Allowance for non-payload bytes on top of the request size limit.
 /// Source: etcd's `grpcOverheadBytes`.
-pub const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
+pub(crate) const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
 
 /// Maximum size of a JSON request as a multiple of the protobuf limit. Base64 needs 4/3; the rest
 /// allows for escapes, field names and whitespace.
@@ -75,7 +75,7 @@ fn ready_response(response: Response<HttpBody>) -> ResponseFuture {
 
 /// Configuration of the [`Gateway`].
 #[derive(Clone, Debug)]
-pub struct GatewayConfig {
+pub(crate) struct GatewayConfig {
     /// `--max-request-bytes`: maximum request payload. The services enforce it; the gateway only
     /// enforces gRPC's message size limit.
     pub max_request_bytes: usize,
@@ -117,7 +117,7 @@ impl GatewayConfig {
 /// Serves all non-gRPC requests on the client port. There is one per front-end thread, and it is
 /// cheap to clone. Streaming calls are spawned on the thread's `LocalSet`.
 #[derive(Clone)]
-pub struct Gateway {
+pub(crate) struct Gateway {
     pub(super) services: Rc<dyn Services>,
     health: Rc<dyn HealthSource>,
     routes: &'static Routes,
@@ -130,7 +130,7 @@ pub struct Gateway {
 
 impl Gateway {
     /// Creates a gateway to `services`, with `health` backing the health endpoints.
-    pub fn new(
+    pub(crate) fn new(
         services: Rc<dyn Services>,
         health: Rc<dyn HealthSource>,
         config: GatewayConfig,
@@ -149,13 +149,13 @@ impl Gateway {
 
     /// Enables `/metrics` and `/debug`.
     #[must_use]
-    pub fn with_observer(self, observer: Rc<dyn Observer>) -> Self {
+    pub(crate) fn with_observer(self, observer: Rc<dyn Observer>) -> Self {
         Self { observer: Some(observer), ..self }
     }
 
     /// Enables the v2 API if `v2` is set.
     #[must_use]
-    pub fn with_v2(self, v2: Option<V2>) -> Self {
+    pub(crate) fn with_v2(self, v2: Option<V2>) -> Self {
         Self { v2: v2.map(Rc::new), ..self }
     }
 

@@ -45,7 +45,7 @@ use tripod_proto::etcdserverpb as pb;
 
 /// Settings of the gRPC services.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub(crate) struct Options {
     /// etcd's `--watch-progress-notify-interval`.
     pub watch_progress_interval: Duration,
     /// Size above which a watch response is split, for clients that accept fragments.
@@ -56,7 +56,7 @@ pub struct Options {
 
 /// The services of one front-end thread.
 #[derive(Clone, Debug)]
-pub struct Rpc {
+pub(crate) struct Rpc {
     shared: Rc<Shared>,
 }
 
@@ -75,7 +75,7 @@ impl Rpc {
     /// Creates the services on top of `client`, without metrics. Callers without credentials are
     /// anonymous.
     #[must_use]
-    pub fn new(client: Service, options: Options) -> Self {
+    pub(crate) fn new(client: Service, options: Options) -> Self {
         let client = client.with_caller(Caller::Anonymous);
         let role_client = |role| client.with_policy(AccessPolicy::Role(Some(role)));
         let role_clients = match client.policy() {
@@ -90,14 +90,14 @@ impl Rpc {
 
     /// Records call metrics in `calls`.
     #[must_use]
-    pub fn with_metrics(self, calls: ThreadCallMetrics) -> Self {
+    pub(crate) fn with_metrics(self, calls: ThreadCallMetrics) -> Self {
         let shared = Shared { calls, ..(*self.shared).clone() };
         Self { shared: Rc::new(shared) }
     }
 
     /// Logs administrative calls to `audit`.
     #[must_use]
-    pub fn with_audit(self, audit: AuditLog) -> Self {
+    pub(crate) fn with_audit(self, audit: AuditLog) -> Self {
         Self { shared: Rc::new(Shared { audit, ..(*self.shared).clone() }) }
     }
 
@@ -113,12 +113,6 @@ impl Rpc {
         let Some(Some(action)) = action else { return start(request, context) };
         let (rpc, call) = (self.shared.clone(), start(request, context.clone()));
         Box::pin(async move { audit::record(&rpc, method.path, action, &context, call).await })
-    }
-
-    /// Returns the underlying client, which acts as the anonymous caller.
-    #[must_use]
-    pub fn client(&self) -> &Service {
-        &self.shared.client
     }
 }
 

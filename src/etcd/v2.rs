@@ -34,7 +34,7 @@ use crate::{
 
 /// The v2 API handler. There is one per front-end thread.
 #[derive(Debug)]
-pub struct V2 {
+pub(crate) struct V2 {
     client: Service,
     service: Arc<V2Service>,
     max_request_bytes: usize,
@@ -88,7 +88,7 @@ fn clean(path: &[u8]) -> Vec<u8> {
 impl V2 {
     /// Creates a handler on top of `client`.
     #[must_use]
-    pub fn new(client: Service, service: Arc<V2Service>, max_request_bytes: usize) -> Self {
+    pub(crate) fn new(client: Service, service: Arc<V2Service>, max_request_bytes: usize) -> Self {
         Self { client: client.with_default_durability(), service, max_request_bytes }
     }
 

@@ -111,7 +111,7 @@ struct MethodTable {
 
 /// The gRPC call metrics of a member.
 #[derive(Debug)]
-pub struct CallMetrics {
+pub(crate) struct CallMetrics {
     table: Arc<MethodTable>,
     is_timed: bool,
     threads: Mutex<Vec<Arc<ThreadCounters>>>,
@@ -120,7 +120,7 @@ pub struct CallMetrics {
 impl CallMetrics {
     /// Creates counters for `methods`. `is_timed` enables latency histograms.
     #[must_use]
-    pub fn new(mut methods: Vec<MethodName>, is_timed: bool) -> Arc<Self> {
+    pub(crate) fn new(mut methods: Vec<MethodName>, is_timed: bool) -> Arc<Self> {
         let rank = |path: &str| HOT_METHODS.iter().position(|known| *known == path);
         methods.sort_by_key(|method| rank(&method.path).unwrap_or(HOT_METHODS.len()));
         let indexed = methods.iter().enumerate().skip(HOT_METHODS.len());
@@ -131,7 +131,7 @@ impl CallMetrics {
 
     /// Allocates counters for the calling thread.
     #[must_use]
-    pub fn register_thread(&self) -> ThreadCallMetrics {
+    pub(crate) fn register_thread(&self) -> ThreadCallMetrics {
         let methods = self.table.methods.iter().map(|_| MethodCounters::default()).collect();
         let counts = Arc::new(ThreadCounters { methods, clients: Default::default() });
         self.threads.lock().push(Arc::clone(&counts));
@@ -206,7 +206,7 @@ impl Totals {
 
 /// A thread's handle for recording calls.
 #[derive(Clone, Debug)]
-pub struct ThreadCallMetrics {
+pub(crate) struct ThreadCallMetrics {
     table: Arc<MethodTable>,
     counts: Arc<ThreadCounters>,
     is_timed: bool,
@@ -217,7 +217,7 @@ pub struct ThreadCallMetrics {
 impl ThreadCallMetrics {
     /// Returns the index of the method at `path`.
     #[must_use]
-    pub fn find(&self, path: &str) -> Option<usize> {
+    pub(crate) fn find(&self, path: &str) -> Option<usize> {
         let hot = self.table.methods.iter().take(HOT_METHODS.len());
         hot.enumerate()
             .find_map(|(index, method)| (method.path == path).then_some(index))
@@ -225,14 +225,14 @@ impl ThreadCallMetrics {
     }
 
     /// Records the client library version of a call.
-    pub fn record_client(&self, client: ClientVersion, kind: MethodKind) {
+    pub(crate) fn record_client(&self, client: ClientVersion, kind: MethodKind) {
         let by_version = &self.counts.clients[usize::from(kind != MethodKind::Unary)];
         by_version[version_slot(client)].add(1);
     }
 
     /// Records the start of a call. The returned guard records its end when finished or dropped.
     #[must_use]
-    pub fn start_call(
+    pub(crate) fn start_call(
         &self,
         method: Option<usize>,
         timeout: Option<Duration>,
@@ -247,7 +247,7 @@ impl ThreadCallMetrics {
 
     /// Returns the message counters for a streaming call, or `None` for an unknown method.
     #[must_use]
-    pub fn traffic(&self, path: &str) -> Option<SharedMessageCounter> {
+    pub(crate) fn traffic(&self, path: &str) -> Option<SharedMessageCounter> {
         Some(Arc::new(StreamCounters {
             method: self.find(path)?,
             counts: Arc::clone(&self.counts),
@@ -257,7 +257,7 @@ impl ThreadCallMetrics {
 
 /// A guard that records the status and duration of a call.
 #[derive(Debug)]
-pub struct InFlightCall<'a> {
+pub(crate) struct InFlightCall<'a> {
     /// `None` once the call has been recorded.
     counts: Option<&'a MethodCounters>,
     start: Instant,
@@ -267,7 +267,7 @@ pub struct InFlightCall<'a> {
 
 impl InFlightCall<'_> {
     /// Records the request of a unary call.
-    pub fn record_request(&self, bytes: usize) {
+    pub(crate) fn record_request(&self, bytes: usize) {
         if let Some(counts) = self.counts {
             counts.messages_received.add(1);
             counts.bytes_received.add(bytes as u64);
@@ -275,7 +275,7 @@ impl InFlightCall<'_> {
     }
 
     /// Records the response, status and duration of a unary call.
-    pub fn finish_unary(mut self, result: &Result<Bytes, Status>, elapsed: Duration) {
+    pub(crate) fn finish_unary(mut self, result: &Result<Bytes, Status>, elapsed: Duration) {
         if let (Ok(response), Some(counts)) = (result, self.counts) {
             counts.messages_sent.add(1);
             counts.bytes_sent.add(response.len() as u64);
@@ -287,7 +287,7 @@ impl InFlightCall<'_> {
     }
 
     /// Records the status and duration of a streaming call.
-    pub fn finish_stream(mut self, result: &Result<(), Status>) {
+    pub(crate) fn finish_stream(mut self, result: &Result<(), Status>) {
         let elapsed = self.start.elapsed();
         self.record_status(
             result.as_ref().map_or_else(|status| status.code, |()| Code::Ok),

@@ -40,7 +40,7 @@ struct CheckCounts {
 
 /// Health check results across all threads.
 #[derive(Debug, Default)]
-pub struct HealthCounts {
+pub(crate) struct HealthCounts {
     healthy: AtomicU64,
     unhealthy: AtomicU64,
     /// Keyed by probe and check name.
@@ -49,13 +49,13 @@ pub struct HealthCounts {
 
 impl HealthCounts {
     /// Records the result of a `/health` request.
-    pub fn record_health(&self, healthy: bool) {
+    pub(crate) fn record_health(&self, healthy: bool) {
         let counter = if healthy { &self.healthy } else { &self.unhealthy };
         counter.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records the result of a `/livez` or `/readyz` check.
-    pub fn record_check(&self, probe: &'static str, check: &'static str, passed: bool) {
+    pub(crate) fn record_check(&self, probe: &'static str, check: &'static str, passed: bool) {
         let mut checks = self.checks.lock();
         let counts = checks.entry((probe, check)).or_default();
         counts.successes += u64::from(passed);
@@ -66,7 +66,7 @@ impl HealthCounts {
 
 /// The sources of a member's metrics. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct MetricsSource {
+pub(crate) struct MetricsSource {
     /// The member's system client.
     pub client: Service,
     /// gRPC calls of all threads.
@@ -84,7 +84,7 @@ pub struct MetricsSource {
 impl MetricsSource {
     /// Renders all metrics. Blocks on reading `/proc`, and briefly on the state lock.
     #[must_use]
-    pub fn render(&self) -> String {
+    pub(crate) fn render(&self) -> String {
         let mut text = TextEncoder::default();
         let status = self.client.node().status();
         let raft_metrics = self.client.node().metrics_snapshot();
@@ -111,7 +111,7 @@ impl MetricsSource {
 
     /// Like [`Self::render`], but compressed with gzip.
     #[must_use]
-    pub fn render_gzip(&self) -> Vec<u8> {
+    pub(crate) fn render_gzip(&self) -> Vec<u8> {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
         // Writing to memory does not fail.
         let _ = encoder.write_all(self.render().as_bytes());

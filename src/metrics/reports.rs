@@ -19,7 +19,7 @@ impl MetricsSource {
     /// Renders `/debug/vars` with etcd's names. It omits Go's memory statistics, and the command
     /// line, which may belong to an embedding application.
     #[must_use]
-    pub fn variables(&self) -> String {
+    pub(crate) fn variables(&self) -> String {
         let status = self.client.node().status();
         let is_leader = status.leader == Some(status.node_id);
         let state = match (is_leader, status.is_learner, status.leader) {
@@ -50,7 +50,7 @@ impl MetricsSource {
 
     /// Renders the report `name`, or returns `None` if it is unknown. Blocks on reading `/proc`.
     #[must_use]
-    pub fn report(&self, name: &str) -> Option<String> {
+    pub(crate) fn report(&self, name: &str) -> Option<String> {
         let mut text = String::new();
         // Writing to a string does not fail.
         let mut line = |name: &str, value: &dyn std::fmt::Display| {

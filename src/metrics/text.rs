@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use tripod_common::prometheus;
-pub use tripod_common::prometheus::CONTENT_TYPE;
+pub(crate) use tripod_common::prometheus::CONTENT_TYPE;
 use tripod_raft::Distribution;
 
 /// Labels of a sample.

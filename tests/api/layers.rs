@@ -1,4 +1,5 @@
-//! Checks that the folders of each crate are layers: none imports, even indirectly, one that imports it.
+//! Checks that folders, and the top-level modules of a crate, are layers: none imports, even indirectly,
+//! one that imports it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +7,7 @@ use anyhow::Result;
 
 use crate::source_lints::{expect_none, sources};
 
-/// The folders that each folder imports. Both sides of an import have the same parent.
+/// The layers that each layer imports. Both sides of an import have the same parent.
 type Imports = BTreeMap<String, BTreeSet<String>>;
 
 /// Returns the paths in `code` that start with `crate` or `super`, with their braces expanded.
@@ -35,12 +36,14 @@ fn paths(code: &str) -> Vec<Vec<String>> {
     found
 }
 
-/// Returns the imports between the folders of `files`, which are paths and their code.
+/// Returns the imports between the layers of `files`, which are paths and their code.
 fn imports(files: &[(&str, String)]) -> Imports {
     let folders: BTreeSet<&str> = files
         .iter()
         .flat_map(|(path, _)| path.match_indices('/').map(|(end, _)| &path[..end]))
         .collect();
+    let modules: BTreeSet<&str> =
+        files.iter().map(|(path, _)| path.trim_end_matches(".rs")).collect();
     let mut imports = Imports::new();
     for (file, code) in files {
         let mut module: Vec<&str> = file.trim_end_matches(".rs").split('/').collect();
@@ -60,7 +63,10 @@ fn imports(files: &[(&str, String)]) -> Imports {
             }
             let Some(fork) = module.iter().zip(&target).position(|(a, b)| a != b) else { continue };
             let (from, to) = (module[..=fork].join("/"), target[..=fork].join("/"));
-            if folders.contains(from.as_str()) && folders.contains(to.as_str()) {
+            // The loose files of these crates hold types that their folders share.
+            let is_top = fork == root && !["raft", "storage"].contains(&module[0]);
+            let layers = if is_top { &modules } else { &folders };
+            if layers.contains(from.as_str()) && layers.contains(to.as_str()) {
                 imports.entry(from).or_default().insert(to);
             }
         }
@@ -90,18 +96,19 @@ fn no_folder_imports_one_that_imports_it() -> Result<()> {
     let files: Vec<_> = code.filter(|(_, code)| !code.is_empty()).collect();
     let imports = imports(&files);
     assert!(imports["src/server"].contains("src/service"), "the imports were not parsed");
-    expect_none("folders import each other; move what they share below", &cycles(&imports));
+    expect_none("layers import each other; move what they share below", &cycles(&imports));
     Ok(())
 }
 
 #[test]
 fn finds_an_indirect_cycle() {
     let files = [
+        ("src/a.rs", ""),
         ("src/a/x.rs", "use crate::{Error, b::{self, x::X}, d::x};"),
         ("src/b.rs", "fn f() { super::c::f() }"),
-        ("src/b/x.rs", ""),
+        ("src/c.rs", ""),
         ("src/c/x.rs", "use super::super::a as first;"),
-        ("src/d/x.rs", "use std::a::X;"),
+        ("src/d.rs", "use std::a::X;"),
     ];
     let found = cycles(&imports(&files.map(|(path, code)| (path, code.to_owned()))));
     assert_eq!(found, ["src/a -> src/b", "src/b -> src/c", "src/c -> src/a"]);

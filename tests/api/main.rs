@@ -9,7 +9,6 @@ mod layers;
 mod linearizability_checker;
 mod malformed_input;
 mod manual;
-mod module_cycles;
 mod observability;
 mod plain_http;
 mod security_advisories;

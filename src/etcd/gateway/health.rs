@@ -17,7 +17,7 @@ use crate::etcd::{
 };
 
 /// Member state needed by the health and version endpoints. The server implements it.
-pub trait HealthSource: 'static {
+pub(crate) trait HealthSource: 'static {
     /// Returns the cluster's active alarms, one per member and kind.
     fn alarms(&self) -> Vec<AlarmType>;
 

@@ -11,14 +11,14 @@ use crate::etcd::http::response;
 
 /// Serves only metrics and health.
 #[derive(Clone)]
-pub struct MetricsHandler {
+pub(crate) struct MetricsHandler {
     health: Rc<dyn HealthSource>,
     observer: Rc<dyn Observer>,
 }
 
 impl MetricsHandler {
     /// Creates a handler from a member's health and metrics sources.
-    pub fn new(health: Rc<dyn HealthSource>, observer: Rc<dyn Observer>) -> Self {
+    pub(crate) fn new(health: Rc<dyn HealthSource>, observer: Rc<dyn Observer>) -> Self {
         Self { health, observer }
     }
 

@@ -13,7 +13,7 @@ use tripod_net::transport::service::HttpBody;
 use crate::{etcd::http::response, metrics::CONTENT_TYPE};
 
 /// The data source of the metrics and debug endpoints. The server implements it.
-pub trait Observer: 'static {
+pub(crate) trait Observer: 'static {
     /// Renders all metrics in the Prometheus text format, compressed if `gzip` is set. The result
     /// is empty if too many are being rendered.
     fn metrics(&self, gzip: bool) -> LocalBoxFuture<'static, Vec<u8>>;

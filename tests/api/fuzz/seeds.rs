@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use tripod::etcd::json::Schema;
+use tripod::json::Schema;
 use tripod_storage::{
     apply::{LastApplied, Options, StateMachine},
     command::{Command, DeleteRange, Put},

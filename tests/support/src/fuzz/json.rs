@@ -1,6 +1,6 @@
 //! Decodes arbitrary JSON as an arbitrary message type. Accepted input must round-trip.
 
-use tripod::etcd::json::{Documents, Schema};
+use tripod::json::{Documents, Schema};
 
 /// Size limit of one document in these runs, in bytes.
 const DOCUMENT_BYTES_MAX: usize = 1 << 20;
