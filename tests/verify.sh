@@ -1,5 +1,5 @@
 #!/bin/bash
-# Runs tiers of tests. docs/contributing.md describes them.
+# Runs tiers of tests. docs/testing.md describes them.
 #
 #   tests/verify.sh              the quick tier, which needs only Rust and a C compiler
 #   tests/verify.sh TIER...      lint, simulate, compat or system; each installs its tools on Debian

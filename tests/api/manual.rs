@@ -57,8 +57,9 @@ fn manual_stays_short() -> Result<()> {
 fn messages_do_not_cite_pages() -> Result<()> {
     let mut findings = Vec::new();
     for source in sources(&["src", "raft/src", "storage/src", "benches/load"])? {
-        let lines =
-            source.code_without_tests().filter(|it| it.contains("docs/") && it.contains(".md"));
+        let lines = source
+            .code_without_tests()
+            .filter(|it| it.contains("docs/") && it.contains(".md") && !it.contains("env!"));
         findings.extend(lines.map(|line| format!("{}: {}", source.path, line.trim())));
     }
     expect_none("the packages lack the pages; say what to do instead", &findings);

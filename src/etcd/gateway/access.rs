@@ -104,8 +104,8 @@ impl BrowserAccess {
             return reject(
                 StatusCode::MISDIRECTED_REQUEST,
                 format!(
-                    "host {name:?} is not allowed; use an allowed host name, use https, or start the \
-                 server with --host-whitelist {name:?}"
+                    "host {name:?} is not allowed; use an allowed host name, use https, or list it with \
+                     all other names, as in --host-whitelist localhost,127.0.0.1,NAME"
                 ),
             );
         }

@@ -171,7 +171,7 @@ async fn delayed_request_of_a_cutover_may_arrive_at_any_time() {
             let cutover =
                 (Command::CutOver, At::First(call), Fault::Unanswered(Request::Delayed, then));
             for command in [Command::CutOver, Command::Cancel] {
-                sweep(&[cutover], command, Fault::Arrival, command).await.unwrap();
+                assert!(sweep(&[cutover], command, Fault::Arrival, command).await.unwrap() > 0);
             }
         }
     }
@@ -185,7 +185,7 @@ async fn delayed_cancel_does_not_resume_etcd_during_a_later_cutover() {
         Fault::Unanswered(Request::Delayed, Then::Killed),
     );
     let before = [KILLED_WHILE_OPENING, cancel];
-    sweep(&before, Command::CutOver, Fault::Arrival, Command::CutOver).await.unwrap();
+    assert!(sweep(&before, Command::CutOver, Fault::Arrival, Command::CutOver).await.unwrap() > 0);
 }
 
 /// Tests the checks themselves.

@@ -311,6 +311,7 @@ impl Replay {
 }
 
 /// Validates a single segment as if it were the first of a log, without modifying it.
+#[cfg(any(test, feature = "testing"))]
 pub(super) fn check_segment(sequence: u64, file: &Arc<dyn DiskFile>) -> Result<(), Error> {
     Replay::default().replay_segment(sequence, file, None, true, &mut |_, _, _, _| Ok(())).map(drop)
 }
