@@ -7,7 +7,10 @@ pub(crate) mod error;
 pub(crate) mod gateway;
 pub(crate) mod grpc;
 pub(crate) mod http;
-#[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "exported for fuzzing"))]
+#[cfg_attr(
+    not(feature = "testing"),
+    allow(unreachable_pub, unused, reason = "exported for fuzzing")
+)]
 pub mod json;
 mod kv;
 pub(crate) mod v2;

@@ -21,6 +21,7 @@ const TRUNCATED: &str = "...TRUNCATED";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(crate) enum Stage {
     /// A watch or a stream has been opened.
+    #[cfg_attr(not(feature = "kubernetes"), expect(dead_code))]
     ResponseStarted,
     /// The request has ended.
     ResponseComplete,
