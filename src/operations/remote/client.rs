@@ -1,6 +1,6 @@
 //! The gRPC client: dialing, failover, authentication and timeouts.
 //!
-//! With several endpoints, the client uses the first that passes a [`Probe`]. They are tried in
+//! With several endpoints, the client uses the first that passes a `Probe`. They are tried in
 //! order, without waiting for an unresponsive one to time out. A read fails over to the next endpoint if
 //! one is unavailable. A write is sent only once, because it may have been applied even if its
 //! response was lost.
