@@ -9,7 +9,7 @@
 //! - while the store is migrating, only [`Step`]s change its keys, leases, users and roles;
 //! - a revision is applied whole. A step that is too large for one command is sent in [`Part`]s;
 //! - the revision never decreases. After the source has compacted past it, a newer snapshot
-//!   continues the store instead of replacing it (see [`plan`]);
+//!   continues the store instead of replacing it (see [`crate::etcd::plan()`]);
 //! - repeating a step does no harm.
 
 use bytes::Bytes;
