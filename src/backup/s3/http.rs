@@ -8,7 +8,7 @@ use std::{io, path::Path, sync::Arc, time::Duration};
 use bytes::Bytes;
 use hyper::{Method, Response, StatusCode, Uri, header};
 use rusty_s3::Bucket;
-use tokio::{runtime::Runtime, time::timeout};
+use tokio::time::timeout;
 use tripod_net::{
     http_client::{Connection, read_body},
     tls::{Connector, Settings, Trust},
@@ -53,7 +53,6 @@ pub(super) struct Http {
     /// `host:port`.
     authority: String,
     tls: Option<Arc<Connector>>,
-    runtime: Runtime,
 }
 
 impl Http {
@@ -62,13 +61,11 @@ impl Http {
         let is_system = ca_file.as_os_str().is_empty();
         let trust = if is_system { Trust::System } else { Trust::File(ca_file.to_owned()) };
         let tls = (url.scheme() == "https").then(|| Connector::new(Settings::default(), trust));
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let tls = tls.transpose().map_err(|error| Error::Settings(error.display_chain()))?;
         let host = url.host_str().unwrap_or_default();
         Ok(Self {
             authority: format!("{host}:{}", url.port_or_known_default().unwrap_or_default()),
             tls: tls.map(Arc::new),
-            runtime: runtime.map_err(Error::io("start the S3 client"))?,
         })
     }
 
@@ -77,7 +74,11 @@ impl Http {
         let mut delays = RETRY_DELAYS.into_iter();
         loop {
             let attempt = async { timeout(REQUEST_TIMEOUT, self.attempt(request)).await? };
-            let (error, is_transient) = match self.runtime.block_on(attempt) {
+            // A client that kept its runtime could not be dropped in async code.
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            let result = runtime.block_on(attempt);
+            runtime.shutdown_background();
+            let (error, is_transient) = match result {
                 Ok(response) => match rejection(request, &response) {
                     Some(rejection) => rejection,
                     None => return Ok(response),
