@@ -37,6 +37,7 @@ pub(crate) mod memory;
 mod oidc;
 mod orchestrator;
 mod pool_range;
+mod tiebreaker;
 mod tls;
 mod url;
 mod validate;
@@ -61,6 +62,7 @@ pub use oidc::Oidc;
 pub use orchestrator::Orchestrator;
 pub use pool_range::PoolRange;
 use serde::{Deserialize, Serialize};
+pub use tiebreaker::Tiebreaker;
 pub use tls::{Tls, TlsFiles, TlsVersion};
 use tripod_common::{
     durability::{Durability, WhenSiteLost},
@@ -217,6 +219,8 @@ pub struct Config {
     /// How site-durable writes behave while the other site is unavailable.
     #[serde(deserialize_with = "input::word")]
     pub when_site_lost: WhenSiteLost,
+    /// The place that decides which of two sites goes on without the other.
+    pub tiebreaker: Tiebreaker,
     /// Settings of the Kubernetes API and control plane.
     pub orchestrator: Orchestrator,
     /// The provider with which people sign in to the Kubernetes API.
@@ -424,6 +428,7 @@ impl Default for Config {
             center_members: Vec::new(),
             default_durability: Durability::Quorum,
             when_site_lost: WhenSiteLost::Fail,
+            tiebreaker: Tiebreaker::default(),
             orchestrator: Orchestrator::default(),
             oidc: Oidc::default(),
             authentication: Authentication::default(),

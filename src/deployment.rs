@@ -5,8 +5,9 @@
 //! render` with [`Builder::from_config_file`](crate::Builder::from_config_file). Members of `tripod
 //! serve` and embedded members can share a deployment, and `tripod center` works on both.
 //!
-//! The loss of one center needs no action. If the whole primary site is lost, a [`Coordinator`]
-//! promotes the remote site, and fails back when the primary site returns.
+//! The loss of one center needs no action. With a [`Tiebreaker`], neither does the loss of the whole primary
+//! site; without one, a [`Coordinator`] promotes the remote site. It also fails back when the primary site
+//! returns.
 //!
 //! The application's handles stay valid throughout. While its member is fenced or resynchronizes,
 //! calls fail with [`Unavailable`](crate::Unavailable), watchers are told to list again, and
@@ -21,16 +22,19 @@ pub use crate::centers::{
             OpenError, Operation, Progress, Promoted, PromotionPlan, RecoveryError, SwitchoverPlan,
             Unusable, Values,
         },
-        manifest::{Center, Manifest, ManifestError, Member, ReadManifestError, Role},
+        manifest::{Center, Manifest, ManifestError, Member, ReadManifestError, Role, Tiebreaker},
     },
     protocol::{Api, DivergenceSummary, LostWrite, Phase},
-    rules::promotion::Shortfall,
+    rules::{
+        promotion::Shortfall,
+        proof::{Doubt, Proof},
+    },
     status::{Assessment, Health, MemberAssessment, MemberState, NextStep, Problem, ProblemKind},
 };
 
 /// The messages of the recovery API, for implementations of [`Members`].
 pub mod protocol {
-    pub use crate::centers::protocol::Primary;
+    pub use crate::centers::protocol::{Grant, Primary, TiebreakerReport};
     pub use crate::centers::{
         deploy::coordinator::DivergenceLines,
         protocol::{

@@ -283,7 +283,9 @@ impl Member {
             Some(recovery) => recovery.layout.clone(),
             None => SharedLayout::new(Layout::new(&config, None)),
         };
-        let mut member = opened.start_services(&config, certificates.clone(), layout).await?;
+        let tiebreaker = recovery.as_ref().and_then(|recovery| recovery.tiebreaker.clone());
+        let mut member =
+            opened.start_services(&config, certificates.clone(), layout, tiebreaker).await?;
         member.diagnostics.source.audit_log = audit_log;
         if let Some(recovery) = &recovery {
             *recovery.encryption.lock() = Arc::clone(member.client.encryption());

@@ -448,6 +448,12 @@ impl RaftNode {
         let _ = self.inner.server.keep_data.set(Box::new(keep));
     }
 
+    /// Registers, once, a further condition for linearizable reads in a cluster of several members. The
+    /// leader checks it after each quorum round, and the reads wait while it is false. It must not block.
+    pub fn guard_reads(&self, allows: impl Fn() -> bool + Send + Sync + 'static) {
+        let _ = self.inner.server.read_guard.set(Box::new(allows));
+    }
+
     /// Registers the handler for calls of `kind` addressed to this member, leader or not. It runs
     /// on the consensus thread and must not block.
     pub fn on_member_call(

@@ -88,6 +88,10 @@ pub enum AlarmKind {
     Backup,
     /// The cluster is a copy of an etcd cluster, and rejects clients until the cutover.
     Migrating,
+    /// Writes are acknowledged without the remote site. Only its return clears this alarm.
+    Alone,
+    /// The leader cannot use the tiebreaker, so the loss of a site would need an operator.
+    Tiebreaker,
 }
 
 impl Alarm {
@@ -99,6 +103,8 @@ impl Alarm {
             command::AlarmKind::Promoted => AlarmKind::Promoted,
             command::AlarmKind::Backup => AlarmKind::Backup,
             command::AlarmKind::Migrating => AlarmKind::Migrating,
+            command::AlarmKind::Alone => AlarmKind::Alone,
+            command::AlarmKind::Tiebreaker => AlarmKind::Tiebreaker,
         };
         Self { member_id: MemberId::new(member_id), kind }
     }
@@ -236,6 +242,8 @@ impl Client {
             AlarmKind::Promoted => command::AlarmKind::Promoted,
             AlarmKind::Backup => command::AlarmKind::Backup,
             AlarmKind::Migrating => command::AlarmKind::Migrating,
+            AlarmKind::Alone => command::AlarmKind::Alone,
+            AlarmKind::Tiebreaker => command::AlarmKind::Tiebreaker,
         };
         let call = async move |member: MemberClient| {
             member.set_alarm(AlarmAction::Deactivate, alarm.member_id.get(), kind).await

@@ -1,8 +1,9 @@
 //! Background tasks for multi-center clusters.
 //!
 //! Every member publishes its location. The leader also applies leader preference, adds the
-//! configured learners and maintains the remote ack set.
+//! configured learners, maintains the remote ack set and decides when to go on without it.
 
+pub(crate) mod alone;
 pub(crate) mod durability;
 pub(crate) mod history;
 pub(crate) mod layout;
@@ -13,8 +14,9 @@ mod placement;
 mod preference;
 pub(crate) mod reachability;
 mod remote;
+pub(crate) mod tiebreaker;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use tripod_raft::{Peer, RaftNode};
 
@@ -27,12 +29,13 @@ pub(crate) fn run(
     config: &Config,
     initial_learners: BTreeMap<u64, (String, Peer)>,
     layout: SharedLayout,
+    tiebreaker: Option<Arc<tiebreaker::Tiebreaker>>,
 ) -> impl Future<Output = ()> + Send + 'static {
     let (center, site) = (config.center.clone(), config.site.clone());
     let preference = preference::run(node.clone(), center.clone(), layout.clone());
     let learners = learners::add(node.clone(), initial_learners);
     let placement = placement::publish(node.clone(), member_id, center, site);
-    let remote = remote::run(node.clone(), layout);
+    let remote = remote::run(node.clone(), layout, config.policy(), tiebreaker);
     async move {
         tokio::join!(preference, learners, placement, remote);
     }

@@ -8,14 +8,16 @@
 //! | `POST` [`ACTION_PATH`] with an [`Action`] | an [`ActionResult`] |
 //! | `POST` [`DIVERGENCE_PATH`] with a [`DivergenceRequest`] | one [`DivergenceLine`] per line |
 //!
-//! Errors are plain text. Over TLS, `POST` requires the operator certificate. This module has the
-//! messages and the client; `server::supervisor` serves them.
+//! Errors are plain text. Over TLS, `POST` requires the operator certificate, except that members with a
+//! tiebreaker may take the steps of a promotion. This module has the messages
+//! and the client; `server::supervisor` serves them.
 
 mod action;
 mod client;
 mod derived;
 mod primary;
 mod report;
+mod tiebreaker;
 
 pub use action::{
     Action, ActionResult, Api, Decision, DivergenceLine, DivergenceRequest, DivergenceSummary,
@@ -26,6 +28,7 @@ pub use primary::Primary;
 pub use report::{
     Archive, Build, ClusterReport, MemberReport, MembershipEntry, PeerContact, Phase, RaftReport,
 };
+pub use tiebreaker::{Grant, Incarnation, Record, TiebreakerReport};
 
 /// From this use of a limit on, `status` and the alert rules warn.
 pub(crate) const USAGE_PERCENT_MAX: u64 = 85;

@@ -149,6 +149,8 @@ pub enum ConfigError {
     Orchestrator(String),
     #[error("backup: {0}")]
     Backup(String),
+    #[error("tiebreaker: {0}")]
+    Tiebreaker(&'static str),
     #[error(
         "--center-members must list each member once, including {name:?} with its --site and \
          --center, and a member of the first center in --leader-preference"
@@ -197,6 +199,7 @@ impl Config {
             .validate(self)
             .map_err(|it| ConfigError::Orchestrator(it.to_owned()))?;
         self.backup.validate().map_err(ConfigError::Backup)?;
+        self.validate_tiebreaker().map_err(ConfigError::Tiebreaker)?;
         urls(self)?;
         self.validate_timing()?;
         self.auto_compaction()?;

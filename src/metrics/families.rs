@@ -338,6 +338,8 @@ impl MetricsSource {
             ("PROMOTED", AlarmKind::Promoted),
             ("BACKUP", AlarmKind::Backup),
             ("MIGRATING", AlarmKind::Migrating),
+            ("ALONE", AlarmKind::Alone),
+            ("TIEBREAKER", AlarmKind::Tiebreaker),
         ] {
             let raised = status.alarms.iter().filter(|(_, alarm)| *alarm == kind).count();
             alarms.sample(&[("type", name)], raised);

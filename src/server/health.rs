@@ -41,8 +41,11 @@ impl HealthSource for Health {
         let kind = |(_, alarm)| match alarm {
             AlarmKind::NoSpace => Some(AlarmType::Nospace),
             AlarmKind::Corrupt => Some(AlarmType::Corrupt),
-            // An unavailable site or backup target does not make this member unhealthy.
-            AlarmKind::Remote | AlarmKind::Promoted | AlarmKind::Backup => None,
+            AlarmKind::Remote => self.client.refuses_writes().then_some(AlarmType::Remote),
+            // Writes still succeed.
+            AlarmKind::Promoted | AlarmKind::Backup | AlarmKind::Alone | AlarmKind::Tiebreaker => {
+                None
+            }
             // The migration must be able to reach it, also through a load balancer.
             AlarmKind::Migrating => None,
         };

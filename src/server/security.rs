@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use tripod_net::{
     frontend::ListenerTls,
-    tls::{Acceptor, Connector, Endpoint, Inventory, Settings, Versions},
+    tls::{Acceptor, Connector, Endpoint, Inventory, Settings, Trust, Versions},
 };
 
 use super::{StartError, certificates::Generated};
 use crate::{
-    config::{Config, TlsFiles, TlsVersion, Urls},
+    config::{Config, Tiebreaker, TlsFiles, TlsVersion, Urls},
     server::peer_transport::{PeerSecurity, PeerTls},
 };
 
@@ -44,6 +44,22 @@ pub(super) fn client_connector(
     let settings = settings(config, Endpoint::Client, files, &listen)?;
     let connector = settings.map(Connector::for_peers).transpose()?;
     Ok(connector.map(|connector| inventory.track(Arc::new(connector))))
+}
+
+/// Returns a connector for the tiebreaker, or `None` if none of its endpoints uses TLS.
+pub(super) fn tiebreaker_connector(config: &Config) -> Result<Option<Arc<Connector>>, StartError> {
+    let Tiebreaker { endpoints, ca_file, cert_file, key_file, .. } = config.tiebreaker.clone();
+    if !endpoints.iter().any(|url| url.scheme().is_secure()) {
+        return Ok(None);
+    }
+    let has_ca = !ca_file.as_os_str().is_empty();
+    let own = &config.client_transport_security;
+    if !has_ca && cert_file.as_os_str().is_empty() && own.has_certificate() {
+        return Ok(Some(Arc::new(Connector::for_peers(from_files(config, own))?)));
+    }
+    let trust = if has_ca { Trust::File(ca_file) } else { Trust::System };
+    let settings = Settings { cert_file, key_file, ..Settings::default() };
+    Ok(Some(Arc::new(Connector::new(settings, trust)?)))
 }
 
 /// Returns a connector for `endpoints`, or `None` if none uses TLS. A member without a client

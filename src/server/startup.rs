@@ -29,6 +29,7 @@ use crate::{
             durability,
             history::{self, History},
             layout::SharedLayout,
+            tiebreaker::Tiebreaker,
         },
     },
     config::{Config, member_id},
@@ -101,6 +102,7 @@ impl StartingMember {
         config: &Config,
         certificates: Certificates,
         layout: SharedLayout,
+        tiebreaker: Option<Arc<Tiebreaker>>,
     ) -> Result<Member, StartError> {
         let Self { node, engine, identity, failed } = self;
         let auth = match AuthService::new(node.clone(), &auth::Options::from_config(config)) {
@@ -155,9 +157,10 @@ impl StartingMember {
             config,
             learners,
             layout.clone(),
+            tiebreaker,
         );
         let task_client = client.clone();
-        durability::register_handler(&node);
+        durability::register_handlers(&node, config.policy());
         overview::register_handler(&node);
         history::register_handler(&node);
         let history = History::default();

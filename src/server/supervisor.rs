@@ -27,6 +27,8 @@ mod repair;
 mod served;
 mod state;
 mod stored;
+#[cfg(feature = "centers")]
+mod takeover;
 
 use std::{sync::Arc, time::Duration};
 
@@ -40,7 +42,7 @@ use tripod_net::frontend::FrontendHandle;
 use tripod_raft::LogSummary;
 use tripod_storage::{apply::StateMachine, engine::Engine};
 
-use super::{Dependencies, Member, StartError, State};
+use super::{Dependencies, Member, StartError, State, security};
 use crate::{
     centers::{
         protocol::{MemberReport, Phase},
@@ -85,7 +87,13 @@ impl Supervisor {
         super::check_format_version(&config)?;
         let force_new_cluster = config.force_new_cluster;
         let recovery = Recovery::load(config, &dependencies)?;
-        let mut polling = peers::poll(&recovery, dependencies.reload.subscribe())?;
+        let tls = security::client_connector(&recovery.config, &recovery.certificates.inventory)?;
+        let mut polling = peers::poll(&recovery, tls.clone(), dependencies.reload.subscribe());
+        if let Some(tiebreaker) = &recovery.tiebreaker {
+            polling.spawn(Arc::clone(tiebreaker).poll());
+            #[cfg(feature = "centers")]
+            polling.spawn(takeover::run(Arc::clone(&recovery), tls));
+        }
         polling.spawn(disk::monitor(Arc::clone(&recovery)));
         polling.spawn(repair::replace_lost_members(Arc::clone(&recovery)));
         Ok(Self { dependencies, recovery, standby: None, force_new_cluster, _polling: polling })
@@ -280,7 +288,8 @@ impl Supervisor {
         let is_open =
             local.has_data && local.primary.iter().any(|it| it.is_switching && it.generation > 0);
         let primary = if is_open { &local.site } else { &layout.primary_site };
-        let remote = layout.members.iter().filter(|member| member.site != *primary);
+        let remote =
+            layout.members.iter().filter(|member| !layout.is_spread && member.site != *primary);
         let sites = Sites { primary, remote_members: remote.count() };
         self.force_new_cluster
             || recovery.state().start_without_remote

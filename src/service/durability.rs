@@ -3,21 +3,26 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use tokio::time::Instant;
 use tripod_common::durability::{Durability, WhenSiteLost};
 use tripod_raft::{CallError, ProposeResponse};
 use tripod_storage::{
     Rejected, Revision,
-    apply::{Promotion, StateMachine},
+    apply::Promotion,
     command::{AlarmKind, Command, Txn},
 };
 
 use super::{Error, Service};
-use crate::centers::member::durability::{
-    CALL_NOT_PROMOTED, CALL_SITE, CONFIRMED, SitePolicy, remote_member_ids,
+use crate::centers::{
+    member::durability::{
+        CALL_NOT_PROMOTED, CALL_SITE, CONFIRMED, SitePolicy, is_alone, refuses_writes,
+        remote_member_ids,
+    },
+    rules::{durability::commits_in_two_sites, tiebreaker::Timing},
 };
 
-/// Backoff between leader RPCs when writes block indefinitely.
-const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+/// Backoff between leader RPCs for a write that goes on waiting.
+const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 /// How long a request waits for the remote site before it leaves compacted history in place.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -55,10 +60,6 @@ fn may_acknowledge_retry(rejected: &Rejected) -> bool {
     )
 }
 
-fn is_remote_lost(state: &StateMachine) -> bool {
-    state.alarms().iter().any(|(_, alarm)| *alarm == AlarmKind::Remote)
-}
-
 impl Service {
     /// Returns a client whose writes wait for `durability`.
     #[must_use]
@@ -77,7 +78,7 @@ impl Service {
 
     /// Returns the durability of writes that do not specify one.
     pub(crate) fn default_durability(&self) -> Durability {
-        self.site_policy.default_durability
+        self.site_policy.policy.default
     }
 
     /// Returns the promoted site, from its promotion until failback.
@@ -100,36 +101,80 @@ impl Service {
     /// Returns the durability to wait for, or rejects the write before it is proposed if that
     /// cannot be reached.
     pub(super) fn effective_durability(&self, command: &Command) -> Result<Durability, Error> {
-        let is_data = follows_default(command);
+        let policy = self.site_policy.policy;
         match self.durability {
-            None if self.site_policy.default_durability == Durability::Quorum || !is_data => {
+            None if policy.default == Durability::Quorum || !follows_default(command) => {
                 return Ok(Durability::Quorum);
             }
             Some(Durability::Quorum) => return Ok(Durability::Quorum),
             Some(Durability::Unknown) => return Err(Error::UnknownDurability),
             None | Some(Durability::Site) => {}
         }
-        if self.node.state().read().promoted_site().is_some() {
-            return self.durability.map_or(Ok(Durability::Quorum), |_| Err(Error::Promoted));
+        let (is_promoted, is_alone, is_lost, is_ready) = {
+            let state = self.node.state().read();
+            let is_lost = state.has_alarm(AlarmKind::Remote);
+            let is_ready = !state.remote_members().is_empty();
+            (state.promoted_site().is_some(), is_alone(&state, policy), is_lost, is_ready)
+        };
+        if is_promoted && self.durability.is_some() {
+            return Err(Error::Promoted);
         }
-        let falls_back = self.site_policy.when_lost == WhenSiteLost::FallBack;
-        if self.is_single_site() {
+        // Only the state after the write can excuse it from waiting.
+        if is_alone && self.may_go_alone() {
+            return Ok(Durability::Site);
+        }
+        let (layout, falls_back) = (self.site_policy.layout.get(), self.falls_back());
+        if layout.is_spread {
+            let members = self.node.status().members;
+            let voters = members.values().filter(|member| !member.is_learner);
+            return match commits_in_two_sites(voters.map(|voter| voter.peer.site.as_str())) {
+                true => Ok(Durability::Site),
+                false if falls_back => Ok(Durability::Quorum),
+                false => Err(Error::RemoteSiteNotReady),
+            };
+        }
+        if !(falls_back && layout.remote_members > 0) && self.is_single_site() {
             // Just after the first start, the members have not published their sites yet.
             let members = self.node.status().members;
-            let is_starting = self.site_policy.layout.get().remote_members > 0
+            let is_starting = layout.remote_members > 0
                 && members.values().any(|member| member.peer.site.is_empty());
             let error = if is_starting { Error::RemoteSiteNotReady } else { Error::NoRemoteSite };
             return if falls_back { Ok(Durability::Quorum) } else { Err(error) };
         }
-        let state = self.node.state().read();
-        let is_ready = !state.remote_members().is_empty();
-        let is_lost = is_remote_lost(&state);
-        match self.site_policy.when_lost {
-            WhenSiteLost::Fail if !is_ready => Err(Error::RemoteSiteNotReady),
-            WhenSiteLost::Fail if is_lost => Err(Error::RemoteSiteLost),
-            WhenSiteLost::FallBack if is_lost || !is_ready => Ok(Durability::Quorum),
+        match policy.when_site_lost {
+            WhenSiteLost::Block => Ok(Durability::Site),
+            _ if !is_ready && !falls_back => Err(Error::RemoteSiteNotReady),
+            _ if is_lost => Err(Error::RemoteSiteLost),
             _ => Ok(Durability::Site),
         }
+    }
+
+    /// Returns whether this client's writes are acknowledged while the cluster goes on alone. One that
+    /// asks for `site` insists on it, unless there is no other way to ask for a fall-back.
+    fn may_go_alone(&self) -> bool {
+        let policy = self.site_policy.policy;
+        self.durability.is_none() || policy.falls_back() && policy.default == Durability::Quorum
+    }
+
+    fn falls_back(&self) -> bool {
+        self.site_policy.policy.falls_back() && self.may_go_alone()
+    }
+
+    /// Returns whether this client need not wait for the remote site to confirm what this member has applied.
+    fn is_alone(&self) -> bool {
+        self.may_go_alone() && is_alone(&self.node.state().read(), self.site_policy.policy)
+    }
+
+    /// Returns whether writes that name no durability fail or wait, because the remote site is lost.
+    pub(crate) fn refuses_writes(&self) -> bool {
+        refuses_writes(&self.node.state().read(), self.site_policy.policy)
+    }
+
+    /// Returns whether a request that began at `started` asks the leader again, because the cluster may be
+    /// about to go on alone.
+    fn is_patient(&self, started: Instant) -> bool {
+        let timing = Timing(self.node.config().election_timeout());
+        self.falls_back() && started.elapsed() < timing.write_timeout()
     }
 
     /// Like [`Service::effective_durability`], for an operation that writes at quorum in several
@@ -176,7 +221,7 @@ impl Service {
 
     /// Returns whether [`Service::confirm_renewal`] needs the remote site.
     pub(super) fn confirms_renewals(&self) -> bool {
-        self.site_policy.when_lost != WhenSiteLost::FallBack
+        !self.site_policy.layout.get().is_spread
             && matches!(
                 self.operation_durability(),
                 Ok(Durability::Site) | Err(Error::RemoteSiteLost | Error::RemoteSiteNotReady)
@@ -186,16 +231,28 @@ impl Service {
     /// Waits until a lease renewal that has just succeeded is known to outlast a promotion, if this
     /// client's writes do.
     pub(super) async fn confirm_renewal(&self) -> Result<(), Error> {
-        if self.site_policy.when_lost == WhenSiteLost::FallBack
+        if self.site_policy.layout.get().is_spread
             || self.operation_durability()? != Durability::Site
         {
             return Ok(());
         }
-        let call = || Box::pin(self.node.call_leader(CALL_NOT_PROMOTED, Bytes::new()));
-        match self.site_policy.renewal_calls.get_or_call(call).await {
-            Ok(response) if response == CONFIRMED => Ok(()),
-            Ok(_) => Err(Error::RemoteSiteLost),
-            Err(error) => Err(error.into()),
+        let started = Instant::now();
+        loop {
+            // This member may lag behind the end of that state.
+            if self.is_alone() {
+                self.submitter.read_index().await?;
+                if self.is_alone() {
+                    return Ok(());
+                }
+            }
+            let call = || Box::pin(self.node.call_leader(CALL_NOT_PROMOTED, Bytes::new()));
+            match self.site_policy.renewal_calls.get_or_call(call).await {
+                Ok(response) if response == CONFIRMED => return Ok(()),
+                Ok(_) | Err(CallError::Timeout) if self.is_patient(started) => {}
+                Ok(_) => return Err(Error::RemoteSiteLost),
+                Err(error) => return Err(error.into()),
+            }
+            tokio::time::sleep(RETRY_BACKOFF).await;
         }
     }
 
@@ -213,7 +270,8 @@ impl Service {
             let has_room =
                 state.size_in_use_bytes() < quota_bytes.map_or(HELD_BYTES_MAX, |it| it / 2);
             let index = state.last_applied().map_or(0, |applied| applied.index);
-            let is_ready = !is_remote_lost(&state) && !state.remote_members().is_empty();
+            let is_ready =
+                !state.has_alarm(AlarmKind::Remote) && !state.remote_members().is_empty();
             (index, state.revision(), has_room, is_ready)
         };
         let is_needed = has_room && !self.is_promoted_site_alone();
@@ -222,8 +280,9 @@ impl Service {
             response.await.as_deref() == Ok(CONFIRMED)
         };
         // The manifest's remote site can be promoted even if the membership does not show it.
-        let is_alone = self.is_single_site() && self.site_policy.layout.get().remote_members == 0;
-        let may_prune = !is_needed || is_alone || is_ready && is_confirmed.await;
+        let layout = self.site_policy.layout.get();
+        let has_no_remote = layout.is_spread || self.is_single_site() && layout.remote_members == 0;
+        let may_prune = !is_needed || has_no_remote || is_ready && is_confirmed.await;
         if may_prune {
             self.node.state().write().release_history(revision);
         }
@@ -259,10 +318,11 @@ impl Service {
         index: u64,
         revision: Revision,
     ) -> Result<Durability, Error> {
-        if requested != Durability::Site {
+        if requested != Durability::Site || self.site_policy.layout.get().is_spread {
             return Ok(requested);
         }
-        loop {
+        let started = Instant::now();
+        while !self.is_alone() {
             let call = || {
                 let request = Bytes::copy_from_slice(&index.to_le_bytes());
                 // Boxed, because most writes never make the call.
@@ -273,15 +333,15 @@ impl Service {
                 return Ok(Durability::Site);
             }
             // The write is committed, but the remote site may not have it.
-            match self.site_policy.when_lost {
-                WhenSiteLost::FallBack => return Ok(Durability::Quorum),
-                WhenSiteLost::Block
-                    if !matches!(response, Err(CallError::Stopped)) && !self.is_single_site() =>
-                {
-                    tokio::time::sleep(RETRY_BACKOFF).await;
+            let blocks = self.site_policy.policy.when_site_lost == WhenSiteLost::Block;
+            let waits = self.is_patient(started) || blocks && !self.is_single_site();
+            if !self.is_alone() {
+                if !waits || response == Err(CallError::Stopped) {
+                    return Err(Error::RemoteSiteUnconfirmed { revision });
                 }
-                _ => return Err(Error::RemoteSiteUnconfirmed { revision }),
+                tokio::time::sleep(RETRY_BACKOFF).await;
             }
         }
+        Ok(Durability::Quorum)
     }
 }

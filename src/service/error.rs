@@ -56,7 +56,7 @@ pub enum Error {
          caught up yet; nothing was changed"
     )]
     RemoteSiteNotReady,
-    /// The REMOTE alarm is active and `--when-site-lost` is set to fail such writes.
+    /// The REMOTE alarm is active, and the cluster does not go on alone or the request insists on `site`.
     #[error(
         "etcdserver: the remote site is not confirming writes (alarm REMOTE); nothing was \
          changed; retry later or write with 'tripod-durability: quorum' (tripod ctl \

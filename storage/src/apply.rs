@@ -241,6 +241,10 @@ impl StateMachine {
                 self.complete_failback(epoch);
                 Ok(Ok(Response::Done))
             }
+            Command::Alone(is_alone) => {
+                self.set_alone(is_alone);
+                Ok(Ok(Response::Done))
+            }
             Command::OverQuota { member_id } => {
                 self.tables.raise_alarm(member_id, AlarmKind::NoSpace);
                 Ok(Err(Rejected::NoSpace))
@@ -348,7 +352,7 @@ impl StateMachine {
         alarm: AlarmKind,
     ) -> Vec<(u64, AlarmKind)> {
         let is_affected = match action {
-            _ if matches!(alarm, AlarmKind::Promoted | AlarmKind::Migrating) => false,
+            _ if alarm.is_state() => false,
             AlarmAction::Activate => {
                 self.tables.raise_alarm(member_id, alarm);
                 true

@@ -124,6 +124,9 @@ pub enum Command {
     OverReserve,
     /// Apply or stage a part of a [migration step](crate::migration::Step).
     Migrate(Box<Part>),
+    /// Record whether writes are acknowledged without the remote site, by raising or clearing
+    /// [`AlarmKind::Alone`] and [`AlarmKind::Remote`].
+    Alone(bool),
 }
 
 /// The arguments of [`Command::Promote`].
@@ -317,9 +320,19 @@ pub enum AlarmKind {
     /// The store is a copy of an etcd cluster that still serves the clients. Derived from the
     /// migration, so it is never stored and only the cutover clears it.
     Migrating,
+    /// Writes are acknowledged without the remote site. Only [`Command::Alone`] and a promotion change it.
+    Alone,
+    /// The leader cannot use the tiebreaker.
+    Tiebreaker,
 }
 
 impl AlarmKind {
+    /// Returns whether the alarm shows a state of the cluster, so that [`Command::Alarm`] ignores it.
+    #[must_use]
+    pub fn is_state(self) -> bool {
+        matches!(self, Self::Promoted | Self::Migrating | Self::Alone)
+    }
+
     /// Returns the name that `etcdctl alarm list` prints.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -330,6 +343,8 @@ impl AlarmKind {
             Self::Promoted => "PROMOTED",
             Self::Backup => "BACKUP",
             Self::Migrating => "MIGRATING",
+            Self::Alone => "ALONE",
+            Self::Tiebreaker => "TIEBREAKER",
         }
     }
 
@@ -343,6 +358,8 @@ impl AlarmKind {
             Self::Promoted => 4,
             Self::Backup => 5,
             Self::Migrating => 6,
+            Self::Alone => 7,
+            Self::Tiebreaker => 8,
         }
     }
 
@@ -354,6 +371,8 @@ impl AlarmKind {
             2 => Some(Self::Corrupt),
             3 => Some(Self::Remote),
             5 => Some(Self::Backup),
+            7 => Some(Self::Alone),
+            8 => Some(Self::Tiebreaker),
             _ => None,
         }
     }

@@ -11,6 +11,7 @@
 //! | 4 | [`Command::SetQuota`], [`Command::OverReserve`] |
 //! | 5 | resumable and compressed [snapshots](crate::snapshot) |
 //! | 6 | [`Command::Migrate`] |
+//! | 7 | [`Command::Alone`]; the `TIEBREAKER` alarm |
 
 use crate::command::{AlarmKind, Command};
 
@@ -20,7 +21,7 @@ pub type FormatVersion = u16;
 /// The version of a cluster that has never raised it.
 pub const FORMAT_VERSION_MIN: FormatVersion = 1;
 /// The highest version that this build supports.
-pub const FORMAT_VERSION_MAX: FormatVersion = 6;
+pub const FORMAT_VERSION_MAX: FormatVersion = 7;
 /// The format version of the oldest build that this one connects to. Older data still opens.
 pub const PEER_VERSION_MIN: FormatVersion = 6;
 /// The version from which the leader enforces the quota, and users and roles have a size limit.
@@ -51,6 +52,7 @@ impl Command {
                 AlarmKind::Promoted => 2,
                 AlarmKind::Backup => 3,
                 AlarmKind::Migrating => 6,
+                AlarmKind::Alone | AlarmKind::Tiebreaker => 7,
             },
             Self::Put(_)
             | Self::DeleteRange(_)
@@ -69,6 +71,7 @@ impl Command {
             Self::OverQuota { .. } => LIMITS_VERSION,
             Self::SetQuota(_) | Self::OverReserve => 4,
             Self::Migrate(_) => 6,
+            Self::Alone(_) => 7,
         }
     }
 }

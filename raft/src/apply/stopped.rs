@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use tripod_storage::{
     Revision,
     apply::StateMachine,
-    command::{Command, Promote},
+    command::{AlarmKind, Command, Promote},
     engine::Engine,
 };
 
@@ -60,6 +60,10 @@ pub struct LogSummary {
     /// Whether the member forced a new cluster and is still its only voter. Its term then says
     /// nothing about which entries of the original cluster it has.
     pub is_forced: bool,
+    /// Whether the primary site goes on alone after the applied entries or any later one. An unapplied
+    /// end of that state does not count, because another leader may have discarded it.
+    #[serde(default)]
+    pub is_alone: bool,
 }
 
 impl LogSummary {
@@ -76,10 +80,11 @@ impl LogSummary {
         match command {
             Command::RemoteMembers { ids } if !ids.is_empty() => self.ack_sets.push(ids),
             Command::Promote(promote) => {
-                (self.epoch, self.is_promoted) = (promote.epoch, true);
+                (self.epoch, self.is_promoted, self.is_alone) = (promote.epoch, true, false);
                 (self.ack_sets, self.is_ack_set_applied) = (Vec::new(), false);
             }
             Command::CompleteFailback { epoch } if epoch == self.epoch => self.is_promoted = false,
+            Command::Alone(true) => self.is_alone = true,
             _ => {}
         }
     }
@@ -160,6 +165,7 @@ impl StoppedLog {
             ack_sets: ack_set.into_iter().collect(),
             voters: applied.membership.voter_ids().collect(),
             is_forced: false,
+            is_alone: state.has_alarm(AlarmKind::Alone),
         };
         self.log.scan_after(applied.log_id, |entry| {
             summary.last = entry.log_id.into();

@@ -108,6 +108,8 @@ pub(crate) struct PeerServer {
     join_token: Option<u64>,
     /// See [`RaftNode::on_unchecked_snapshot`](crate::RaftNode::on_unchecked_snapshot).
     pub(crate) keep_data: std::sync::OnceLock<history::KeepData>,
+    /// See [`RaftNode::guard_reads`](crate::RaftNode::guard_reads).
+    pub(crate) read_guard: std::sync::OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     /// Limits the handshakes that ask other members about an unknown peer.
     lookups: Semaphore,
     log: LogStore,
@@ -191,6 +193,7 @@ impl PeerServer {
             expected_urls: config.expected_urls.clone(),
             join_token: config.join_token,
             keep_data: std::sync::OnceLock::new(),
+            read_guard: std::sync::OnceLock::new(),
             lookups: Semaphore::new(admission::LOOKUPS_MAX),
             abandoned: log.abandoned(),
             log,

@@ -103,7 +103,10 @@ impl Reads {
         let option = LinearizerOption::new(Some(Duration::ZERO), true)
             .with_wait_timeout(self.confirm_timeout);
         match self.raft.get_read_linearizer(option).await {
-            Ok(linearizer) => Some(linearizer.read_log_id().index()),
+            Ok(linearizer) => {
+                let is_allowed = self.server.read_guard.get().is_none_or(|allows| allows());
+                is_allowed.then(|| linearizer.read_log_id().index())
+            }
             Err(error) => {
                 tracing::debug!(%error, "failed to confirm leadership");
                 None

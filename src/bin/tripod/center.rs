@@ -92,6 +92,9 @@ pub(crate) enum CenterCommand {
     Failback(failback::FailbackArgs),
     /// Start a primary site that waits because the remote site is unreachable
     Start(failback::StartArgs),
+    /// Acknowledge writes without the remote site until it returns. Run this only while that site is down
+    /// and has not been promoted
+    GoAlone(failback::GoAloneArgs),
     /// Fail a site, center or member of a cluster started by 'up', until 'heal'
     Fail {
         /// Name of a site, center or member; write site/NAME or center/NAME if it is ambiguous
@@ -146,6 +149,9 @@ pub(crate) fn run(command: CenterCommand) -> ExitCode {
         }
         CenterCommand::Start(args) => {
             runtime().and_then(|runtime| runtime.block_on(failback::start(&args)))
+        }
+        CenterCommand::GoAlone(args) => {
+            runtime().and_then(|runtime| runtime.block_on(failback::go_alone(&args)))
         }
         CenterCommand::Fail { target, fault, dir } => {
             send_to_up(&dir, &control::Request::Fail { target, fault })

@@ -6,6 +6,7 @@
 //!
 //! It does not print or prompt, and reaches members only through [`Members`].
 
+mod alone;
 mod apply;
 mod cluster;
 mod divergence;
@@ -14,6 +15,7 @@ mod failback;
 mod members;
 mod progress;
 mod promote;
+mod proof;
 mod switchover;
 #[cfg(test)]
 mod tests;
@@ -29,6 +31,7 @@ use std::{
 
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until};
+use tripod_net::tls::Connector;
 
 pub use self::{
     apply::{ApplyPlan, Downtime, Machines},
@@ -37,14 +40,15 @@ pub use self::{
     failback::FailbackPlan,
     members::{DivergenceLines, HttpMembers, Members},
     progress::{Goal, Progress},
-    promote::{DataLoss, MemberPlan, Promoted, PromotionPlan, Unusable},
+    promote::{MemberPlan, Promoted, PromotionPlan, Unusable},
+    proof::DataLoss,
     switchover::SwitchoverPlan,
 };
 use crate::{
     centers::{
         deploy::{manifest::Manifest, rendered},
         protocol::{Action, ActionResult, Build, MemberReport, Primary, RequestError},
-        rules::{outage::failed_links, promotion::Sites},
+        rules::{outage::failed_links, promotion::Sites, proof::Expected, tiebreaker::Timing},
         status::{Assessment, Observation, Observations, assess},
     },
     config::CenterMember,
@@ -109,7 +113,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// p1.shutdown().await?;
 /// d1.shutdown().await?;
 /// let r1 = start("r1").await?;
-/// let plan = coordinator.plan_promotion("west", DataLoss::Refuse).await?;
+/// // Without a tiebreaker, only the caller knows that the primary site is not merely cut off.
+/// assert!(coordinator.plan_promotion("west", DataLoss::Refuse).await.is_err());
+/// let plan = coordinator.plan_promotion("west", DataLoss::PrimaryIsDown).await?;
 /// assert_eq!(plan.run().await?.epoch, 1);
 ///
 /// // It is back.
@@ -124,8 +130,13 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// ```
 #[derive(Clone)]
 pub struct Coordinator {
-    manifest: Manifest,
+    /// `None` only within a member that promotes its own site, which needs just the fields below.
+    manifest: Option<Manifest>,
+    cluster: String,
+    primary_site: String,
     expected: Vec<CenterMember>,
+    durability: Expected,
+    timing: Timing,
     members: Arc<dyn Members>,
     on_progress: Arc<dyn Fn(&Progress) + Send + Sync>,
     /// The same with [`Manifest::reversed`].
@@ -206,15 +217,48 @@ impl Coordinator {
     /// # Ok::<_, Box<dyn std::error::Error>>(())
     /// ```
     pub fn new(manifest: &Manifest, members: impl Members + 'static) -> Self {
+        let election_timeout = Duration::from_millis(rendered::election_timeout_ms(manifest));
         let written = Self {
-            manifest: manifest.clone(),
+            manifest: Some(manifest.clone()),
+            cluster: manifest.name().to_owned(),
+            primary_site: manifest.primary_site().to_owned(),
             expected: rendered::center_members(manifest),
+            durability: rendered::expected_durability(manifest),
+            timing: Timing(election_timeout),
             members: Arc::new(members),
             on_progress: Arc::new(|progress| tracing::info!("{progress}")),
             reversed: None,
         };
-        let reversed = manifest.reversed().map(|manifest| Self { manifest, ..written.clone() });
+        let reversed = manifest.reversed().map(|manifest| Self {
+            primary_site: manifest.primary_site().to_owned(),
+            manifest: Some(manifest),
+            ..written.clone()
+        });
         Self { reversed: reversed.map(Box::new), ..written }
+    }
+
+    /// Creates the coordinator with which one of the `expected` members can [take over](Self::take_over).
+    pub(crate) fn of_member(
+        cluster: String,
+        expected: Vec<CenterMember>,
+        primary_site: String,
+        (durability, timing): (Expected, Timing),
+        tls: Option<Arc<Connector>>,
+    ) -> Self {
+        let members = Arc::new(HttpMembers::with_connector(tls));
+        let on_progress = Arc::new(|progress: &Progress| tracing::warn!("taking over: {progress}"));
+        let (manifest, reversed) = (None, None);
+        Self {
+            manifest,
+            cluster,
+            primary_site,
+            expected,
+            durability,
+            timing,
+            members,
+            on_progress,
+            reversed,
+        }
     }
 
     /// Opens the output of `tripod center render`, or a copy of its `manifest.yaml` and `client`.
@@ -239,14 +283,14 @@ impl Coordinator {
     /// Returns the manifest.
     #[must_use]
     pub fn manifest(&self) -> &Manifest {
-        &self.manifest
+        self.manifest.as_ref().expect("a member's own coordinator only takes over")
     }
 
     /// Returns the site of the manifest's production center. After a switchover,
     /// [`Assessment::primary_site`] differs from it.
     #[must_use]
     pub fn primary_site(&self) -> &str {
-        self.manifest.primary_site()
+        &self.primary_site
     }
 
     /// Returns the coordinator whose primary site is `site`, or else this one.
@@ -256,7 +300,7 @@ impl Coordinator {
 
     /// Returns the coordinator for the primary site that `members` report.
     fn current<'a>(&self, members: impl IntoIterator<Item = &'a MemberReport>) -> &Self {
-        let own = members.into_iter().filter(|member| member.cluster == self.manifest.name());
+        let own = members.into_iter().filter(|member| member.cluster == self.cluster);
         self.with_primary(Primary::newest(own).site.as_deref())
     }
 
@@ -286,17 +330,17 @@ impl Coordinator {
         members: Vec<Observation>,
         time: jiff::Timestamp,
     ) -> Observations {
-        let version_max = self.manifest.cluster_version_max.as_ref().map(|max| max.value);
+        let version_max = self.manifest().cluster_version_max.as_ref().map(|max| max.value);
         let current = self.current(members.iter().filter_map(|member| member.report.as_ref()));
-        let learners = current.manifest.members().filter(|(_, member)| member.learner);
+        let learners = current.manifest().members().filter(|(_, member)| member.learner);
         Observations {
-            cluster: self.manifest.cluster.value.clone(),
+            cluster: self.manifest().cluster.value.clone(),
             build: Some(Build::current()),
             format_version: version_max.or(Some(tripod_storage::version::FORMAT_VERSION_MAX)),
             primary_site: current.primary_site().to_owned(),
             learners: Some(learners.map(|(_, member)| member.name.clone()).collect()),
-            durability_settings: rendered::durability_settings(&self.manifest),
-            election_timeout_ms: Some(rendered::election_timeout_ms(&self.manifest)),
+            durability_settings: rendered::durability_settings(self.manifest()),
+            election_timeout_ms: Some(rendered::election_timeout_ms(self.manifest())),
             hashes: self.hashes(&members).await.unwrap_or_default(),
             members,
             time,
@@ -325,7 +369,7 @@ impl Coordinator {
 
     /// Returns whether the manifest makes member `name` a voter.
     fn is_voter(&self, name: &str) -> bool {
-        self.manifest.members().any(|(_, member)| member.name == name && !member.learner)
+        self.manifest().members().any(|(_, member)| member.name == name && !member.learner)
     }
 
     fn member(&self, name: &str) -> Result<&CenterMember, Cause> {
@@ -382,7 +426,7 @@ impl Coordinator {
         let describe = |name: &str, cluster: &str, site: &str| {
             format!("member {name} of cluster {cluster} in site {site}")
         };
-        let expected = describe(&member.name, &self.manifest.cluster.value, &member.site);
+        let expected = describe(&member.name, &self.cluster, &member.site);
         let found = describe(&report.name, &report.cluster, &report.site);
         if found == expected {
             return Ok(());

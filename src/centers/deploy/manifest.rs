@@ -6,6 +6,7 @@
 mod hosts;
 mod settings;
 mod sites;
+mod tiebreaker;
 mod validate;
 
 use std::{
@@ -21,7 +22,7 @@ use serde_saphyr::{Location, Spanned};
 use tripod_common::durability::{Durability, WhenSiteLost};
 use tripod_storage::version::FormatVersion;
 
-pub use self::hosts::Member;
+pub use self::{hosts::Member, tiebreaker::Tiebreaker};
 use crate::{
     centers::{
         deploy::{lifetime::Lifetime, pki::Pki},
@@ -70,14 +71,22 @@ pub struct Manifest {
     #[serde(default)]
     #[schemars(with = "Option<FormatVersion>")]
     pub cluster_version_max: Option<Spanned<FormatVersion>>,
-    /// Default write durability: `quorum`, or `site` to also wait for the remote site.
+    /// Default write durability: `quorum`, or `site` to also wait for the remote site. With two sites, the
+    /// default is `site`.
     #[serde(default, deserialize_with = "durability")]
     #[schemars(with = "Option<Durability>")]
     pub durability: Option<Spanned<Durability>>,
     /// How site-durable writes behave while the remote site is unavailable.
-    #[serde(default)]
-    #[serde(deserialize_with = "input::word")]
+    /// The default is `fall-back`, or `fail` if the manifest names a durability and no tiebreaker.
+    #[serde(default, rename = "when-site-lost", deserialize_with = "when_site_lost")]
+    named_when_site_lost: Option<WhenSiteLost>,
+    /// How site-durable writes behave while the remote site is unavailable, as named or by default.
+    #[serde(skip)]
     pub when_site_lost: WhenSiteLost,
+    /// A place in neither site, with which the loss of either one needs no operator.
+    #[serde(default)]
+    #[schemars(with = "Option<Tiebreaker>")]
+    pub tiebreaker: Option<Spanned<Tiebreaker>>,
     /// Scheduled backups. `render` copies the S3 files from this machine to the members.
     #[serde(default)]
     #[schemars(with = "Option<Backup>")]
@@ -321,7 +330,9 @@ impl Manifest {
             return invalid(manifest.cluster.referenced, reason);
         }
         manifest.resolve(&known, resolver)?;
+        manifest.resolve_when_site_lost();
         manifest.validate()?;
+        manifest.validate_tiebreaker()?;
         manifest.validate_settings()?;
         let text = hosts::join(text, &manifest);
         Ok((manifest, text))
@@ -409,12 +420,6 @@ impl Manifest {
         centers.into_iter().flat_map(Center::pool_ranges).filter_map(Result::ok).collect()
     }
 
-    /// Returns the default write durability.
-    #[must_use]
-    pub fn durability(&self) -> Durability {
-        self.durability.as_ref().map(|level| level.value).unwrap_or_default()
-    }
-
     /// Returns whether site-durable writes still succeed without the lost members. They need a
     /// majority of the members outside the primary site.
     #[must_use]
@@ -450,6 +455,12 @@ fn size<'de, D: Deserializer<'de>, T: DeserializeOwned>(
     struct Size<T>(#[serde(deserialize_with = "input::size")] T);
     let size = Option::<Spanned<Size<T>>>::deserialize(deserializer)?;
     Ok(size.map(|it| Spanned::new(it.value.0, it.referenced, it.defined)))
+}
+
+fn when_site_lost<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<WhenSiteLost>, D::Error> {
+    input::word(deserializer).map(Some)
 }
 
 /// Reads an optional durability, with its line.

@@ -20,6 +20,7 @@ use crate::{
         manifest::{Center, Manifest, Member},
         pki::{SERVER_CERT_FILE, SERVER_KEY_FILE},
     },
+    centers::rules::proof::Expected,
     config::{CenterMember, ClusterState, document::Document},
 };
 
@@ -165,8 +166,18 @@ pub fn peers(manifest: &Manifest, are_learners: bool) -> String {
 pub(crate) fn durability_settings(manifest: &Manifest) -> Vec<String> {
     match manifest.sites().len() {
         1 => Vec::new(),
-        _ => tripod_common::durability::settings(manifest.durability(), manifest.when_site_lost),
+        _ => tripod_common::durability::settings(
+            manifest.durability(),
+            manifest.when_site_lost,
+            &manifest.tiebreaker_settings().endpoints.to_string(),
+        ),
     }
+}
+
+/// Returns what a promotion expects of the members.
+pub(crate) fn expected_durability(manifest: &Manifest) -> Expected {
+    let (policy, is_spread) = (manifest.policy(), manifest.is_spread());
+    Expected { policy, settings: durability_settings(manifest), is_spread }
 }
 
 /// Renders the configuration file of `member`. `state` says what it does if it has no data.
@@ -214,7 +225,11 @@ pub(crate) fn settings(manifest: &Manifest, center: &Center, member: &Member) ->
         .section("backup", backup::settings(manifest, Path::new("")).map(Document::of));
     if !durability_settings(manifest).is_empty() {
         file.bare("default-durability", manifest.durability())
-            .bare("when-site-lost", manifest.when_site_lost);
+            .bare("when-site-lost", manifest.when_site_lost)
+            .section(
+                "tiebreaker",
+                manifest.tiebreaker.as_ref().map(|_| Document::of(&manifest.tiebreaker_settings())),
+            );
     }
     file.section("orchestrator", manifest.kubernetes.then(|| orchestrator(manifest, member)))
         .section("oidc", manifest.oidc.as_ref().map(|oidc| Document::of(&oidc.value)))

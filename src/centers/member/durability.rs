@@ -11,14 +11,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use tripod_common::durability::{Durability, WhenSiteLost};
+use tripod_common::durability::{Durability, Policy};
 use tripod_raft::{RaftNode, Status};
+use tripod_storage::{
+    apply::StateMachine,
+    command::{AlarmKind, Command},
+};
 
 use self::shared_calls::{FreshCalls, SharedCalls};
 use super::layout::SharedLayout;
 use crate::{
-    centers::rules::durability::{
-        MemberLocation, can_confirm, majority, members_in_other_sites, remote_members,
+    centers::rules::{
+        durability::{
+            MemberLocation, can_confirm, majority, members_in_other_sites, remote_members,
+        },
+        tiebreaker::Timing,
     },
     config::Config,
 };
@@ -42,9 +49,7 @@ pub(crate) const CONFIRMED: &[u8] = b"1";
 #[derive(Debug, Default)]
 pub(crate) struct SitePolicy {
     pub(crate) layout: SharedLayout,
-    /// Durability of writes that do not specify one.
-    pub(crate) default_durability: Durability,
-    pub(crate) when_lost: WhenSiteLost,
+    pub(crate) policy: Policy,
     /// This member's confirmation calls to the leader.
     pub(crate) calls: SharedCalls,
     pub(crate) renewal_calls: FreshCalls,
@@ -54,36 +59,88 @@ impl SitePolicy {
     pub(crate) fn new(config: &Config, layout: SharedLayout) -> Self {
         Self {
             layout,
-            default_durability: config.default_durability,
-            when_lost: config.when_site_lost,
+            policy: config.policy(),
             calls: SharedCalls::default(),
             renewal_calls: FreshCalls::default(),
         }
     }
 }
 
-/// Registers the leader's handler for confirmation requests.
-pub(crate) fn register_handler(node: &RaftNode) {
-    let weak = node.downgrade();
-    node.on_call(CALL_SITE, move |request| {
-        let node = weak.upgrade();
-        Box::pin(async move {
-            let index = request.as_ref().try_into().map(u64::from_le_bytes);
-            let (Some(node), Ok(index)) = (node, index) else { return Bytes::new() };
-            let confirmed =
-                tokio::time::timeout(CONFIRM_TIMEOUT, wait_confirmed(&node, index)).await;
-            if confirmed.is_ok() { Bytes::from_static(CONFIRMED) } else { Bytes::new() }
-        })
-    });
-    let weak = node.downgrade();
-    node.on_call(CALL_NOT_PROMOTED, move |_| {
-        let node = weak.upgrade();
-        Box::pin(async move {
-            let Some(node) = node else { return Bytes::new() };
-            let confirmed = tokio::time::timeout(CONFIRM_TIMEOUT, wait_not_promoted(&node)).await;
-            if confirmed.is_ok() { Bytes::from_static(CONFIRMED) } else { Bytes::new() }
-        })
-    });
+/// Returns whether the cluster version is high enough for [`Command::Alone`] and the TIEBREAKER alarm.
+pub(super) fn can_record_alone(state: &StateMachine) -> bool {
+    state.cluster_version() >= Command::Alone(true).min_cluster_version()
+}
+
+/// Returns whether the log lets this member acknowledge, without the remote site, what it has applied.
+///
+/// Whatever ends this state comes later in the log, so its confirmation covers those writes.
+pub(crate) fn is_alone(state: &StateMachine, policy: Policy) -> bool {
+    state.has_alarm(AlarmKind::Alone)
+        || state.promoted_site().is_some()
+        // During a rolling upgrade, that alarm is the only record that every member can apply.
+        || state.has_alarm(AlarmKind::Remote) && policy.falls_back() && !can_record_alone(state)
+}
+
+/// Returns whether writes that name no durability fail or wait, because the remote site is lost.
+pub(crate) fn refuses_writes(state: &StateMachine, policy: Policy) -> bool {
+    policy.default == Durability::Site
+        && state.has_alarm(AlarmKind::Remote)
+        && !is_alone(state, policy)
+}
+
+/// Registers the leader's handlers for confirmation requests and, with a tiebreaker, its read lease.
+pub(crate) fn register_handlers(node: &RaftNode, policy: Policy) {
+    for kind in [CALL_SITE, CALL_NOT_PROMOTED] {
+        let weak = node.downgrade();
+        node.on_call(kind, move |request| {
+            let node = weak.upgrade();
+            Box::pin(async move {
+                let Some(node) = node else { return Bytes::new() };
+                let confirmed = async {
+                    match kind {
+                        CALL_SITE => {
+                            let index = u64::from_le_bytes(request.as_ref().try_into().ok()?);
+                            wait_confirmed(&node, index).await;
+                        }
+                        _ => wait_not_promoted(&node).await,
+                    }
+                    Some(Bytes::from_static(CONFIRMED))
+                };
+                tokio::select! {
+                    biased;
+                    response = confirmed => response.unwrap_or_default(),
+                    () = wait_given_up(&node, policy) => Bytes::new(),
+                }
+            })
+        });
+    }
+    if policy.has_tiebreaker {
+        let weak = node.downgrade();
+        node.guard_reads(move || weak.upgrade().is_some_and(|node| may_read(&node, policy)));
+    }
+}
+
+/// Waits until a confirmation has taken too long, or the cluster has begun to go on without one.
+async fn wait_given_up(node: &RaftNode, policy: Policy) {
+    let deadline = Instant::now() + CONFIRM_TIMEOUT;
+    while Instant::now() < deadline {
+        let next = Instant::now() + node.config().heartbeat_interval();
+        tokio::time::sleep_until(next.min(deadline)).await;
+        let state = node.state().read();
+        if state.has_alarm(AlarmKind::Remote) && is_alone(&state, policy) {
+            return;
+        }
+    }
+}
+
+/// On the leader, returns whether the remote site cannot have taken over yet: it has answered within the
+/// lease, or has no right to.
+fn may_read(node: &RaftNode, policy: Policy) -> bool {
+    let (status, state) = (node.status(), node.state().read());
+    let lease = Timing(node.config().election_timeout()).lease();
+    // An earlier leader may have committed a change of the state or the ack set.
+    status.applied_term == status.term
+        && (is_alone(&state, policy) || is_available(state.remote_members(), &status, lease))
 }
 
 /// Waits until the remote site has everything applied so far, and a majority of the ack set has
@@ -91,7 +148,7 @@ pub(crate) fn register_handler(node: &RaftNode) {
 ///
 /// A promotion stops such a majority before the new epoch starts, and that epoch gives every lease
 /// its full TTL. So a lease that was renewed before this call lasts at least as long there.
-async fn wait_not_promoted(node: &RaftNode) {
+pub(super) async fn wait_not_promoted(node: &RaftNode) {
     let called = Instant::now();
     wait_confirmed(node, node.status().applied_index).await;
     loop {
@@ -154,6 +211,21 @@ pub(super) fn is_available(ack_set: &[u64], status: &Status, silence_max: Durati
         ago.is_some_and(|ago| ago < silence_max)
     };
     can_confirm(status.node_id, ack_set, &member_locations(status), is_responsive)
+}
+
+/// Returns whether enough members to confirm a write lack no committed entry older than `lag_max`.
+pub(super) fn keeps_up(
+    node: &RaftNode,
+    ack_set: &[u64],
+    status: &Status,
+    lag_max: Duration,
+) -> bool {
+    let is_current = |id: u64| {
+        let matched = status.members.get(&id).and_then(|member| member.match_index);
+        matched.is_some_and(|matched| node.lag(matched, status.committed_index).age <= lag_max)
+    };
+    !ack_set.is_empty()
+        && can_confirm(status.node_id, ack_set, &member_locations(status), is_current)
 }
 
 /// Returns whether a majority of the ack set answers heartbeats late. Such a link may look partitioned

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 
 use crate::{
-    centers::rules::promotion::Sites,
+    centers::rules::{durability::is_spread, promotion::Sites},
     config::{CenterMember, Config},
 };
 
@@ -19,8 +19,10 @@ pub(crate) struct Layout {
     pub(crate) preference: Vec<String>,
     /// Empty without a manifest.
     pub(crate) primary_site: String,
-    /// The number of `members` outside the primary site.
+    /// The number of `members` outside the primary site, or 0 if `is_spread`.
     pub(crate) remote_members: usize,
+    /// Whether Raft alone survives the loss of any site, so that none is remote.
+    pub(crate) is_spread: bool,
 }
 
 impl Layout {
@@ -35,8 +37,12 @@ impl Layout {
             });
         }
         let primary_site = switched_to.or(config.primary_site()).unwrap_or_default().to_owned();
-        let remote_members = members.iter().filter(|member| member.site != primary_site).count();
-        Self { members, preference, primary_site, remote_members }
+        let is_learner = |name: &str| config.initial_learners.members().any(|it| it.0 == name);
+        let voters = members.iter().filter(|member| !is_learner(&member.name));
+        let is_spread = is_spread(voters.map(|member| member.site.as_str()));
+        let remote = members.iter().filter(|member| !is_spread && member.site != primary_site);
+        let remote_members = remote.count();
+        Self { members, preference, primary_site, remote_members, is_spread }
     }
 
     pub(crate) fn sites(&self) -> Sites<'_> {

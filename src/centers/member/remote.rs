@@ -1,105 +1,97 @@
 //! The leader's side of site durability.
 //!
-//! Maintains the set of remote members that acknowledge writes, and raises the REMOTE alarm while
-//! they are unavailable. [`next_ack_set`] decides how the set may change.
+//! Maintains the set of remote members that acknowledge writes, goes on without them or raises the
+//! REMOTE alarm while they are unavailable, and keeps the tiebreaker informed. [`next_ack_set`] and
+//! [`next_step`] decide.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
+use tripod_common::durability::Policy;
 use tripod_raft::{RaftNode, Status};
 use tripod_storage::{
     auth::Caller,
     command::{AlarmAction, AlarmKind, Command},
 };
 
-use crate::centers::{
-    member::{
-        durability::{CONFIRM_TIMEOUT, is_available, remote_member_ids},
-        layout::SharedLayout,
-    },
-    rules::durability::next_ack_set,
+use super::{
+    alone::{self, commit},
+    durability::{CONFIRM_TIMEOUT, can_record_alone, is_available, keeps_up, remote_member_ids},
+    layout::{Layout, SharedLayout},
+    tiebreaker::{POLL_INTERVAL, Tiebreaker},
+};
+use crate::centers::rules::{
+    durability::next_ack_set,
+    tiebreaker::{Link, Step, Timing, next_step},
 };
 
 /// Interval between checks of the remote members.
-const INTERVAL: Duration = Duration::from_millis(500);
+const INTERVAL: Duration = Duration::from_millis(250);
 /// The member ID of a cluster-wide alarm.
 const CLUSTER_WIDE: u64 = 0;
+/// How long the tiebreaker may fail before the alarm.
+const TIEBREAKER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which the record is written again, to notice a tiebreaker that refuses writes.
+const ATTEST_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs until the member stops. Nearly free in a single-site cluster.
-pub(super) async fn run(node: RaftNode, layout: SharedLayout) {
+pub(super) async fn run(
+    node: RaftNode,
+    layout: SharedLayout,
+    policy: Policy,
+    tiebreaker: Option<Arc<Tiebreaker>>,
+) {
     let mut tracker = RemoteTracker::default();
     while !layout.get().preference.is_empty() && !node.is_stopped() {
         tokio::time::sleep(INTERVAL).await;
+        if !node.is_leader() {
+            continue;
+        }
         let status = node.status();
         if tracker.term != status.term {
             tracker = RemoteTracker { term: status.term, ..RemoteTracker::default() };
         }
-        if status.leader != Some(status.node_id) {
-            continue;
-        }
-        // Compute a change only from the latest ack set: an earlier leader's or a timed-out change
-        // may still be in the log.
+        // Decide only from the latest state: an earlier leader's or a timed-out change may still be in
+        // the log.
         if !tracker.is_current {
-            tracker.is_current = node.propose(Command::Noop).await.is_ok();
+            tracker.is_current = commit(&node, status.term, Command::Noop).await.is_ok();
             continue;
         }
-        let (ack_set, is_raised) = {
-            let state = node.state().read();
-            let is_raised = state.alarms().iter().any(|(_, alarm)| *alarm == AlarmKind::Remote);
-            (state.remote_members().to_vec(), is_raised)
-        };
-        let remote = remote_member_ids(&status, &layout.get().preference);
-        // A failback may leave out remote members that are lost.
-        let is_promoted = node.state().read().promoted_site().is_some();
-        let expected = if is_promoted { 0 } else { layout.get().remote_members };
-        if let Some(next) = tracker.next_ack_set(&ack_set, &remote, expected, &status) {
-            let ids: Vec<String> = next.iter().map(|id| format!("{id:x}")).collect();
-            tracing::info!(
-                members = ids.join(" "),
-                "updating the members that acknowledge site-durable writes"
-            );
-            let change = fenced(status.term, Command::RemoteMembers { ids: next });
-            tracker.is_current = propose(&node, change).await;
+        let (layout, tiebreaker) = (layout.get(), tiebreaker.as_ref());
+        if let Err(error) = tracker.check(&node, &status, &layout, policy, tiebreaker).await {
+            tracing::info!(error, "failed to propose remote site update; retrying");
+            tracker.is_current = false;
         }
-        // The leader's own syncs delay the responses that it sees.
-        let sync_time = status.members.get(&status.node_id).and_then(|member| member.sync_time);
-        let silence_max = node.config().election_timeout() + 4 * sync_time.unwrap_or_default();
-        // Without a remote site, or on a promoted one, there is nothing to wait for.
-        let is_available =
-            remote.is_empty() || is_promoted || is_available(&ack_set, &status, silence_max);
-        let has_timed_out = tracker.has_timed_out(is_available, Instant::now());
-        // A new leader has no history, so it keeps an existing alarm until the remote site
-        // responds.
-        let is_lost = if is_raised { !is_available } else { has_timed_out };
-        if is_lost == is_raised {
-            continue;
-        }
-        let action = if is_lost { AlarmAction::Activate } else { AlarmAction::Deactivate };
-        if is_lost {
+    }
+}
+
+/// Raises or clears a cluster-wide alarm, unless it is in that state.
+async fn set_alarm(
+    node: &RaftNode,
+    term: u64,
+    alarm: AlarmKind,
+    is_raised: bool,
+) -> Result<(), String> {
+    if node.state().read().alarms().contains(&(CLUSTER_WIDE, alarm)) == is_raised {
+        return Ok(());
+    }
+    let action = if is_raised { AlarmAction::Activate } else { AlarmAction::Deactivate };
+    let command = Box::new(Command::Alarm { action, member_id: CLUSTER_WIDE, alarm });
+    let command = Box::new(Command::InTerm { term, command });
+    // Clients can raise alarms too, so mark this one as coming from the system.
+    let proposed = node.propose(Command::As { caller: Caller::System, command }).await;
+    proposed.map_err(|error| error.to_string())?;
+    match (alarm, is_raised) {
+        (AlarmKind::Remote, true) => {
             tracing::warn!("remote site is not acknowledging writes; raising the REMOTE alarm");
-        } else {
-            tracing::info!("remote site is acknowledging writes again");
         }
-        let alarm = Command::Alarm { action, member_id: CLUSTER_WIDE, alarm: AlarmKind::Remote };
-        // Clients can raise alarms too, so mark this one as coming from the system.
-        let command = Box::new(fenced(status.term, alarm));
-        propose(&node, Command::As { caller: Caller::System, command }).await;
+        (AlarmKind::Remote, false) => tracing::info!("remote site is acknowledging writes again"),
+        (_, true) => tracing::warn!(
+            "cannot use the tiebreaker; raising the TIEBREAKER alarm; 'tripod status' has the cause"
+        ),
+        (_, false) => tracing::info!("clearing the TIEBREAKER alarm"),
     }
-}
-
-/// Returns whether `command` was applied. Otherwise, it may still be.
-async fn propose(node: &RaftNode, command: Command) -> bool {
-    let result = node.propose(command).await;
-    if let Err(error) = &result {
-        tracing::info!(%error, "failed to propose remote site update; retrying");
-    }
-    result.is_ok()
-}
-
-/// Fences `command` to `term`, so that a stalled, deposed leader cannot change what its successor
-/// relies on.
-fn fenced(term: u64, command: Command) -> Command {
-    Command::InTerm { term, command: Box::new(command) }
+    Ok(())
 }
 
 /// The state that the leader keeps between checks.
@@ -107,16 +99,143 @@ fn fenced(term: u64, command: Command) -> Command {
 struct RemoteTracker {
     /// The term that the other fields refer to.
     term: u64,
-    /// Whether every change of the ack set in the log is applied.
+    /// Whether every change of the ack set or the alarms in the log is applied.
     is_current: bool,
     /// The ack set and the remote members, with the last log index at which either changed. A
     /// member at that index has all earlier committed entries.
     baseline: Option<([Vec<u64>; 2], u64)>,
-    /// When the remote site became unavailable.
-    unavailable_since: Option<Instant>,
+    remote: Outage,
+    tiebreaker: Outage,
+    /// When the last step succeeded.
+    stepped_at: Option<Instant>,
+    /// When the last step failed, and why.
+    failure: Option<(Instant, String)>,
+}
+
+/// When something became unavailable.
+#[derive(Debug, Default)]
+struct Outage(Option<Instant>);
+
+impl Outage {
+    fn observe(&mut self, is_available: bool, patience: Duration, now: Instant) -> Link {
+        self.0 = (!is_available).then(|| self.0.unwrap_or(now));
+        match self.0 {
+            None => Link::Up,
+            Some(since) if now - since < patience => Link::Doubtful,
+            Some(_) => Link::Lost,
+        }
+    }
 }
 
 impl RemoteTracker {
+    async fn check(
+        &mut self,
+        node: &RaftNode,
+        status: &Status,
+        layout: &Layout,
+        policy: Policy,
+        tiebreaker: Option<&Arc<Tiebreaker>>,
+    ) -> Result<(), String> {
+        let (ack_set, is_promoted, is_alone, can_record) = {
+            let state = node.state().read();
+            let (is_promoted, is_alone) =
+                (state.promoted_site().is_some(), state.has_alarm(AlarmKind::Alone));
+            (state.remote_members().to_vec(), is_promoted, is_alone, can_record_alone(&state))
+        };
+        let remote = remote_member_ids(status, &layout.preference);
+        // A failback may leave out remote members that are lost.
+        let expected = if is_promoted { 0 } else { layout.remote_members };
+        let next = match layout.is_spread {
+            true => (!ack_set.is_empty()).then(Vec::new),
+            false => self.next_ack_set(&ack_set, &remote, expected, status),
+        };
+        if let Some(ids) = next {
+            let members: Vec<String> = ids.iter().map(|id| format!("{id:x}")).collect();
+            tracing::info!(
+                members = members.join(" "),
+                "updating the members that acknowledge site-durable writes"
+            );
+            return commit(node, self.term, Command::RemoteMembers { ids }).await;
+        }
+        // Without a remote site, or on a promoted one, there is nothing to wait for.
+        let is_expected = !remote.is_empty() || policy.falls_back() && expected > 0;
+        let is_needed = is_expected && !is_promoted && !layout.is_spread;
+        let link = self.link(node, status, is_needed.then_some(&ack_set), policy, is_alone);
+        // The remote site cannot take over before it has ever confirmed a write.
+        let granting = tiebreaker.filter(|_| !ack_set.is_empty() && !is_promoted);
+        if can_record {
+            self.step(node, policy, granting, is_alone, link).await;
+            let cluster_id = node.config().cluster_id;
+            let works = tiebreaker.is_none_or(|it| it.report(cluster_id).error.is_none());
+            let contact = self.tiebreaker.observe(works, TIEBREAKER_TIMEOUT, Instant::now());
+            // A new leader has no history, so it keeps an alarm until it knows better.
+            if contact != Link::Doubtful {
+                set_alarm(node, self.term, AlarmKind::Tiebreaker, !works).await?;
+            }
+        }
+        if link != Link::Doubtful {
+            set_alarm(node, self.term, AlarmKind::Remote, link == Link::Lost).await?;
+        }
+        Ok(())
+    }
+
+    /// Judges the `ack_set`, if one is needed. A cluster that can go on alone also does so if the set lags.
+    fn link(
+        &mut self,
+        node: &RaftNode,
+        status: &Status,
+        ack_set: Option<&Vec<u64>>,
+        policy: Policy,
+        is_alone: bool,
+    ) -> Link {
+        let timeout = node.config().election_timeout();
+        // The leader's own syncs delay the responses that it sees.
+        let sync_time = status.members.get(&status.node_id).and_then(|member| member.sync_time);
+        let silence_max = timeout + 4 * sync_time.unwrap_or_default();
+        let lag_max = if is_alone { silence_max } else { silence_max + 2 * timeout };
+        let is_up = ack_set.is_none_or(|ack_set| {
+            is_available(ack_set, status, silence_max)
+                && (!policy.falls_back() && !is_alone || keeps_up(node, ack_set, status, lag_max))
+        });
+        let patience =
+            if policy.falls_back() { Timing(timeout).patience() } else { CONFIRM_TIMEOUT };
+        self.remote.observe(is_up, patience, Instant::now())
+    }
+
+    async fn step(
+        &mut self,
+        node: &RaftNode,
+        policy: Policy,
+        tiebreaker: Option<&Arc<Tiebreaker>>,
+        is_alone: bool,
+        link: Link,
+    ) {
+        let policy = Policy { has_tiebreaker: tiebreaker.is_some(), ..policy };
+        let is_due = self.stepped_at.get_or_insert_with(Instant::now).elapsed() >= ATTEST_INTERVAL;
+        let grant = tiebreaker.and_then(|it| it.report(node.config().cluster_id).grant);
+        let grant = grant.filter(|_| !(is_due && link == Link::Up));
+        let Some(step) = next_step(policy, is_alone, link, grant.as_ref()) else { return };
+        let has_just_failed =
+            self.failure.as_ref().is_some_and(|it| it.0.elapsed() < POLL_INTERVAL);
+        // The other duties must not wait for a tiebreaker that is down.
+        if step != Step::Resume && tiebreaker.is_some_and(|it| has_just_failed || !it.responds()) {
+            return;
+        }
+        match alone::take(node, self.term, tiebreaker, step).await {
+            Ok(()) => (self.stepped_at, self.failure) = (Some(Instant::now()), None),
+            Err(error) => {
+                if self.failure.as_ref().is_none_or(|(_, known)| *known != error) {
+                    tracing::warn!(
+                        ?step,
+                        error,
+                        "failed to record the state of the sites; retrying"
+                    );
+                }
+                (self.is_current, self.failure) = (false, Some((Instant::now(), error)));
+            }
+        }
+    }
+
     fn next_ack_set(
         &mut self,
         ack_set: &[u64],
@@ -137,15 +256,6 @@ impl RemoteTracker {
                     .is_some_and(|matched| matched >= baseline)
         };
         next_ack_set(ack_set, remote, expected, is_caught_up)
-    }
-
-    /// Returns whether the remote site has been unavailable for as long as a write's timeout.
-    fn has_timed_out(&mut self, is_available: bool, now: Instant) -> bool {
-        if is_available {
-            self.unavailable_since = None;
-            return false;
-        }
-        now.duration_since(*self.unavailable_since.get_or_insert(now)) >= CONFIRM_TIMEOUT
     }
 }
 
@@ -185,13 +295,12 @@ mod tests {
     }
 
     #[test]
-    fn times_out_after_write_timeout() {
-        let (mut tracker, start) = (RemoteTracker::default(), Instant::now());
-        let mut observe = |is_available, now_s| {
-            tracker.has_timed_out(is_available, start + Duration::from_secs(now_s))
-        };
-        assert!(!observe(true, 0) && !observe(false, 1) && observe(false, 5));
-        assert!(!observe(true, 6), "recovered");
-        assert!(!observe(false, 7), "the timer restarts");
+    fn outage_counts_from_its_start() {
+        let (mut outage, start) = (Outage::default(), Instant::now());
+        let observed =
+            [(true, 0), (false, 1), (false, 5), (true, 6), (false, 7)].map(|(is_up, at_s)| {
+                outage.observe(is_up, CONFIRM_TIMEOUT, start + Duration::from_secs(at_s))
+            });
+        assert_eq!(observed, [Link::Up, Link::Doubtful, Link::Lost, Link::Up, Link::Doubtful]);
     }
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use tripod_raft::LogPosition;
 use tripod_storage::{Revision, apply::Promotion};
 
-use crate::centers::protocol::Primary;
+use crate::centers::protocol::{Grant, Primary};
 
 /// The choice of the log and the voters that a new epoch starts with.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -57,6 +57,11 @@ pub enum Action {
         /// Whether to stop even if the member has a leader.
         ignore_leader: bool,
     },
+    /// Tell the tiebreaker that this member's site takes over, if its record allows that.
+    Claim {
+        /// Whether to do so even if it does not.
+        is_forced: bool,
+    },
     /// Persist the decision. A member accepts one per epoch.
     Decide(Decision),
     /// Start as a voter of the accepted decision's epoch.
@@ -89,6 +94,8 @@ pub enum Action {
         /// An action of the leader.
         action: Box<Self>,
     },
+    /// On the leader: acknowledge writes without the remote site, until it returns.
+    GoAlone,
     /// On the leader: apply everything that has been proposed.
     Barrier,
     /// On the leader: add a learner with a new ID, replacing a stopped member at the same URLs.
@@ -126,6 +133,24 @@ pub enum Action {
     },
 }
 
+impl Action {
+    /// Returns whether a promotion takes this step, with the tiebreaker's consent.
+    pub(crate) fn is_part_of_takeover(&self) -> bool {
+        matches!(
+            self,
+            Self::Claim { is_forced: false }
+                | Self::Fence { .. }
+                | Self::Decide(_)
+                | Self::Activate { .. }
+                | Self::Rejoin { .. }
+                | Self::AddLearner { .. }
+                | Self::PromoteLearner(_)
+                | Self::DemoteVoter(_)
+                | Self::TransferLeader(_)
+        )
+    }
+}
+
 /// The result of a successful [`Action`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -134,6 +159,8 @@ pub enum ActionResult {
     Done,
     /// The ID of the added learner.
     MemberId(u64),
+    /// What the tiebreaker allowed before an [`Action::Claim`].
+    Grant(Option<Grant>),
     /// Keyspace hashes.
     Hashes {
         /// The hashed revision.

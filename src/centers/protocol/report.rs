@@ -11,10 +11,11 @@ use tripod_raft::LogSummary;
 use tripod_storage::{
     Revision,
     apply::Promotion,
+    command::AlarmKind,
     version::{FORMAT_VERSION_MAX, FormatVersion},
 };
 
-use super::Decision;
+use super::{Decision, TiebreakerReport};
 use crate::centers::protocol::Primary;
 
 /// The lifecycle phase of a member's process.
@@ -81,8 +82,14 @@ pub struct MemberReport {
     pub build: Option<Build>,
     /// The highest format version that its build supports and its configuration allows.
     pub format_version_max: FormatVersion,
-    /// Its `default-durability` and `when-site-lost`, as lines of a configuration file.
+    /// Its `default-durability`, `when-site-lost` and `tiebreaker`, each as `KEY: VALUE`.
     pub durability_settings: Vec<String>,
+    /// Whether the last report of some other member had other `durability_settings`.
+    pub peer_settings_differ: bool,
+    /// Whether it refuses or holds up writes that name no durability, for lack of the remote site.
+    pub refuses_writes: bool,
+    /// Its contact with the tiebreaker, if it has one.
+    pub tiebreaker: Option<TiebreakerReport>,
     /// Its `election-timeout` in milliseconds.
     pub election_timeout_ms: Option<u64>,
     /// Its phase.
@@ -95,6 +102,8 @@ pub struct MemberReport {
     pub member_id: u64,
     /// Whether its data is readable, and it has served since that data was created.
     pub has_data: bool,
+    /// Whether it has caught up and served since its process started.
+    pub has_served: bool,
     /// Whether it has no data, and knows that it needs a new ID.
     pub has_lost_data: bool,
     /// When it last served from its directory, by its own clock in microseconds since 1970, or 0 if
@@ -240,6 +249,12 @@ pub struct RaftReport {
 }
 
 impl RaftReport {
+    /// Returns whether the alarm of this `kind` is active.
+    #[must_use]
+    pub fn has_alarm(&self, kind: AlarmKind) -> bool {
+        self.alarms.iter().any(|name| name == kind.name())
+    }
+
     /// Returns the promoted site, from its promotion until failback.
     #[must_use]
     pub fn promoted_site(&self) -> Option<&str> {

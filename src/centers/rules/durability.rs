@@ -57,6 +57,28 @@ pub fn majority(members: usize) -> usize {
     members / 2 + 1
 }
 
+/// Returns the most voters in one site, and the number of all. `sites` has the site of each.
+fn largest_site<'a>(sites: impl Iterator<Item = &'a str>) -> (usize, usize) {
+    let sites: Vec<_> = sites.collect();
+    let sizes = sites.iter().map(|site| sites.iter().filter(|other| *other == site).count());
+    (sizes.max().unwrap_or(0), sites.len())
+}
+
+/// Returns whether a majority of the voters survives the loss of any site. `sites` has the site of each.
+/// Raft alone then fails over, and needs neither an ack set nor a promotion.
+#[must_use]
+pub fn is_spread<'a>(sites: impl Iterator<Item = &'a str>) -> bool {
+    let (largest, all) = largest_site(sites);
+    all - largest >= majority(all)
+}
+
+/// Returns whether every majority of the voters is in two sites. `sites` has the site of each.
+#[must_use]
+pub fn commits_in_two_sites<'a>(sites: impl Iterator<Item = &'a str> + Clone) -> bool {
+    let (largest, all) = largest_site(sites.clone());
+    largest < majority(all) && sites.into_iter().all(|site| !site.is_empty())
+}
+
 /// Returns whether `leader` can confirm site-durable writes: it must reach a majority of `ack_set`
 /// and a member in another site. True if the ack set is empty, since there is nothing to wait for.
 #[must_use]
@@ -150,6 +172,21 @@ mod tests {
             (members_in_other_sites(1, &unpublished), members_in_other_sites(5, &unpublished)),
             (vec![3], vec![])
         );
+    }
+
+    #[test]
+    fn three_sites_are_spread_unless_one_has_half_of_the_voters() {
+        for (sites, want) in [
+            ("a a b b c", (true, true)),
+            ("a b c", (true, true)),
+            ("a a b c", (false, true)),
+            ("a a a b c", (false, false)),
+            ("a a a a b", (false, false)),
+            ("a b ", (true, false)),
+        ] {
+            let found = (is_spread(sites.split(' ')), commits_in_two_sites(sites.split(' ')));
+            assert_eq!(found, want, "{sites}");
+        }
     }
 
     #[test]

@@ -14,8 +14,9 @@ use std::cmp::Reverse;
 
 use serde::{Deserialize, Serialize};
 use tripod_raft::{LogPosition, LogSummary};
+use tripod_storage::command::AlarmKind;
 
-use super::{durability::majority, switchover};
+use super::{durability::majority, switchover, tiebreaker::may_go_alone};
 use crate::centers::protocol::{Decision, MemberReport, Primary, Voter};
 
 /// Upper bound for epochs, which leaves room for further promotions.
@@ -253,11 +254,8 @@ pub fn check_fence(
 /// # Errors
 /// Returns the first [`Shortfall`].
 pub fn check_remote(sites: Sites<'_>, members: &[MemberReport]) -> Result<(), Shortfall> {
-    let remote = members.iter().filter(|member| sites.is_remote(member));
-    let frozen: Vec<_> =
-        remote.map(|member| MemberReport { log: expected_log(member), ..member.clone() }).collect();
-    match choose_seed(sites, &frozen) {
-        Some((_, log)) => check_fence(sites, members, log),
+    match best_log(sites, members.iter().filter(|member| sites.is_remote(member))) {
+        Some(log) => check_fence(sites, members, &log),
         // Members that wait to start have no log to judge by, and must not be fenced in vain.
         None if matches!(
             Primary::newest(members),
@@ -268,6 +266,17 @@ pub fn check_remote(sites: Sites<'_>, members: &[MemberReport]) -> Result<(), Sh
         }
         None => check_majority(sites, members),
     }
+}
+
+/// Returns the log that [`choose_seed`] chooses among `members`, or is likely to once they are fenced.
+pub(super) fn best_log<'a>(
+    sites: Sites<'_>,
+    members: impl IntoIterator<Item = &'a MemberReport>,
+) -> Option<LogSummary> {
+    let freeze =
+        |member: &MemberReport| MemberReport { log: expected_log(member), ..member.clone() };
+    let frozen: Vec<_> = members.into_iter().map(freeze).collect();
+    choose_seed(sites, &frozen).map(|(_, log)| log.clone())
 }
 
 /// Returns the member's frozen log, or else what it is likely to be.
@@ -282,6 +291,8 @@ pub(crate) fn expected_log(member: &MemberReport) -> Option<LogSummary> {
             revision: raft.revision,
             is_ack_set_applied: ack_set.is_some(),
             ack_sets: ack_set.into_iter().collect(),
+            voters: raft.members.iter().filter(|it| !it.is_learner).map(|it| it.id).collect(),
+            is_alone: raft.has_alarm(AlarmKind::Alone),
             ..LogSummary::default()
         })
     })
@@ -368,8 +379,8 @@ pub fn decide(
 /// Returns whether `local` may start Raft, given the current reports of the reachable `peers`.
 ///
 /// A member of the primary site could form a quorum there that knows nothing of a promotion. It
-/// therefore needs a peer of its epoch that already has a leader, or enough unfenced remote members
-/// to intersect every majority. Empty members count only when the cluster is first started, or when
+/// therefore needs the tiebreaker's word, a peer of its epoch that already has a leader, or enough
+/// unfenced remote members to intersect every majority. Empty members count only when the cluster is first started, or when
 /// the whole remote site responds: no promoted cluster exists then, and members that are still
 /// catching up need this one for a quorum.
 ///
@@ -392,7 +403,8 @@ pub fn may_start(sites: Sites<'_>, local: &MemberReport, peers: &[MemberReport])
     };
     let remote = current.clone().filter(|peer| sites.is_remote(peer));
     let has_joined = |peer: &MemberReport| peer.epoch == local.epoch && peer.member_id != 0;
-    current.clone().any(has_leader)
+    local.has_data && local.tiebreaker.iter().any(|it| may_go_alone(it.grant.as_ref(), false))
+        || current.clone().any(has_leader)
         || remote.clone().count() == sites.remote_members && remote.clone().any(has_joined)
         || current.filter(confirms).count() > sites.remote_members - majority(sites.remote_members)
 }

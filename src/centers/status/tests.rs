@@ -504,7 +504,8 @@ fn names_slow_and_lagging_members_and_a_changed_layout() {
         learners: Some(learners.iter().map(|name| (*name).to_owned()).collect()),
         ..healthy()
     };
-    let settings = |level| tripod_common::durability::settings(level, crate::WhenSiteLost::Fail);
+    let settings =
+        |level| tripod_common::durability::settings(level, crate::WhenSiteLost::Fail, "");
     let outdated =
         Observations { durability_settings: settings(crate::Durability::Site), ..healthy() }
             .edit("p2", |report| report.durability_settings = settings(crate::Durability::Quorum));

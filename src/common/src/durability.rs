@@ -1,7 +1,7 @@
 //! Write durability levels, shared by the client API, the configuration and the wire protocols.
 
 use serde::{Deserialize, Serialize};
-use serde_json::to_value;
+use serde_json::{Value, to_value};
 
 /// The replicas that must persist a write before it is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,19 +31,44 @@ pub enum WhenSiteLost {
     Fail,
     /// Writes block until the caller gives up.
     Block,
-    /// Writes succeed with quorum durability, and the response does not confirm site durability.
+    /// The cluster records that it goes on alone, and raises the `ALONE` alarm. Writes then succeed with
+    /// quorum durability, and the response does not confirm site durability.
     FallBack,
 }
 
-/// Returns the lines of a member's configuration file that select this behavior.
-pub fn settings(default: Durability, when_site_lost: WhenSiteLost) -> Vec<String> {
-    let values =
-        [("default-durability", to_value(default)), ("when-site-lost", to_value(when_site_lost))];
-    values
-        .map(|(key, value)| {
-            format!("{key}: {}", value.unwrap_or_default().as_str().unwrap_or_default())
-        })
-        .into()
+/// What a cluster with several sites promises about writes that name no durability.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Policy {
+    /// Their durability.
+    pub default: Durability,
+    /// What happens to them without the remote site.
+    pub when_site_lost: WhenSiteLost,
+    /// Whether a tiebreaker decides which site goes on.
+    pub has_tiebreaker: bool,
+}
+
+impl Policy {
+    /// Returns whether the leader lets the cluster go on alone, without an operator.
+    #[must_use]
+    pub fn falls_back(self) -> bool {
+        self.when_site_lost == WhenSiteLost::FallBack
+    }
+}
+
+/// Returns the settings of a member that select this behavior, with the endpoints of its `tiebreaker`.
+pub fn settings(
+    default: Durability,
+    when_site_lost: WhenSiteLost,
+    tiebreaker: &str,
+) -> Vec<String> {
+    let word =
+        |value: serde_json::Result<Value>| value.unwrap_or_default().as_str().map(str::to_owned);
+    let values = [
+        ("default-durability", word(to_value(default))),
+        ("when-site-lost", word(to_value(when_site_lost))),
+        ("tiebreaker", Some(tiebreaker.to_owned()).filter(|it| !it.is_empty())),
+    ];
+    values.into_iter().filter_map(|(key, value)| Some(format!("{key}: {}", value?))).collect()
 }
 
 impl Durability {

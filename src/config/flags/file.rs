@@ -19,6 +19,7 @@ const SECTIONS: &[&str] = &[
     "peer-transport-security",
     "socket-options",
     "backup",
+    "tiebreaker",
     "audit-log",
     "orchestrator",
     "oidc",

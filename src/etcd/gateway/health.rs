@@ -191,14 +191,18 @@ impl Probe {
                 }
             }
         }
-        // etcd has no such check, so it is listed only when it fails.
-        if self.name == "readyz"
-            && !self.is_single
-            && !excluded.contains("encryption")
-            && let Some(reason) = member.encryption_error()
-        {
-            healthy = false;
-            report.push_str(&format!("[-]encryption failed: {reason}\n"));
+        if self.name == "readyz" && !self.is_single {
+            let is_refusing = member.alarms().contains(&AlarmType::Remote);
+            let refusal = is_refusing.then(|| "alarm activated: REMOTE; writes are refused".into());
+            // etcd has no such checks, so they are listed only when they fail.
+            for (name, reason) in
+                [("encryption", member.encryption_error()), ("remote_site", refusal)]
+            {
+                if let Some(reason) = reason.filter(|_| !excluded.contains(name)) {
+                    healthy = false;
+                    report.push_str(&format!("[-]{name} failed: {reason}\n"));
+                }
+            }
         }
         if !healthy {
             return response::text(StatusCode::SERVICE_UNAVAILABLE, &report);

@@ -297,6 +297,8 @@ pub(super) async fn alarm(
         4 => Some(AlarmKind::Promoted),
         5 => Some(AlarmKind::Backup),
         6 => Some(AlarmKind::Migrating),
+        7 => Some(AlarmKind::Alone),
+        8 => Some(AlarmKind::Tiebreaker),
         _ => None,
     };
     let is_known = pb::AlarmType::try_from(request.alarm).is_ok();
@@ -306,14 +308,14 @@ pub(super) async fn alarm(
         DEACTIVATE => Some(AlarmAction::Deactivate),
         _ => return Err(Status::new(Code::Unknown, "etcdserver: unknown alarm action")),
     };
-    let (head, alarms) = match (action, kind) {
-        (None, kind) => {
+    let (head, alarms) = match (action, kind.filter(|kind| !kind.is_state())) {
+        (None, _) => {
             client.read_index().await?;
             let (head, alarms) = client.alarms(kind)?;
             (head, if is_known { alarms } else { Vec::new() })
         }
         // Changing these alarms is a no-op. An error would stop `alarm disarm` before the others.
-        (Some(_), None | Some(AlarmKind::Promoted | AlarmKind::Migrating)) => {
+        (Some(_), None) => {
             client.check_permission(&AccessRequest::Admin)?;
             (client.current_header(), Vec::new())
         }
@@ -321,18 +323,7 @@ pub(super) async fn alarm(
     };
     let alarms = alarms
         .into_iter()
-        .map(|(member_id, alarm)| pb::AlarmMember { member_id, alarm: alarm_number(alarm) })
+        .map(|(member_id, alarm)| pb::AlarmMember { member_id, alarm: alarm.number().into() })
         .collect();
     Ok(pb::AlarmResponse { header: header(head), alarms })
-}
-
-fn alarm_number(alarm: AlarmKind) -> i32 {
-    match alarm {
-        AlarmKind::NoSpace => pb::AlarmType::Nospace as i32,
-        AlarmKind::Corrupt => pb::AlarmType::Corrupt as i32,
-        AlarmKind::Remote => pb::AlarmType::Remote as i32,
-        AlarmKind::Promoted => pb::AlarmType::Promoted as i32,
-        AlarmKind::Backup => pb::AlarmType::Backup as i32,
-        AlarmKind::Migrating => pb::AlarmType::Migrating as i32,
-    }
 }

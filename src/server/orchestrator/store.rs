@@ -39,6 +39,15 @@ impl StoreClient {
     pub(super) fn new(client: &Service, quota_bytes: Option<u64>) -> Self {
         Self { client: client.with_durability(Durability::Quorum), quota_bytes }
     }
+
+    /// Returns a client with the `requested` durability, unless that is `quorum`.
+    fn waiting_for(&self, requested: Option<WriteDurability>) -> Option<Service> {
+        match requested {
+            Some(WriteDurability::Quorum) => None,
+            Some(WriteDurability::Site) => Some(self.client.with_durability(Durability::Site)),
+            None => Some(self.client.with_default_durability()),
+        }
+    }
 }
 
 fn to_store_error(error: &Error) -> StoreError {
@@ -88,19 +97,19 @@ impl Store for StoreClient {
         &self,
         requested: Option<WriteDurability>,
     ) -> Result<WriteDurability, StoreError> {
-        let client = match requested {
-            Some(WriteDurability::Quorum) => return Ok(WriteDurability::Quorum),
-            Some(WriteDurability::Site) => self.client.with_durability(Durability::Site),
-            None => self.client.with_default_durability(),
-        };
+        let Some(client) = self.waiting_for(requested) else { return Ok(WriteDurability::Quorum) };
         unwatched(|| client.operation_durability())
             .map(Into::into)
             .map_err(|error| to_store_error(&error))
     }
 
-    fn wait_for_remote_site(&self) -> BoxFuture<'static, Result<WriteDurability, StoreError>> {
-        let client = self.client.clone();
+    fn wait_for_remote_site(
+        &self,
+        requested: Option<WriteDurability>,
+    ) -> BoxFuture<'static, Result<WriteDurability, StoreError>> {
+        let client = self.waiting_for(requested);
         uninterrupted(async move {
+            let Some(client) = client else { return Ok(WriteDurability::Quorum) };
             let reached = client.confirm_applied(Durability::Site).await;
             reached.map(Into::into).map_err(|error| to_store_error(&error))
         })

@@ -6,7 +6,7 @@ use super::{Recovery, api::ApiError, leader, state::State, stored::Transition};
 use crate::centers::{
     member::layout::Layout,
     protocol::{Action, ActionResult, Archive, Decision, Phase, Primary},
-    rules::promotion::Conflict,
+    rules::{promotion::Conflict, tiebreaker},
 };
 
 /// Upper bound for the first term of an epoch, well below the peer protocol's limit.
@@ -23,7 +23,7 @@ pub(super) async fn perform(
     action: Action,
 ) -> Result<ActionResult, ApiError> {
     // Every `tripod center status` asks for the hashes.
-    if action != Action::Hash {
+    if !matches!(action, Action::Hash | Action::Claim { .. }) {
         tracing::info!(?action, "recovery action");
     }
     let has_leader = recovery.report().leader().is_some();
@@ -34,6 +34,7 @@ pub(super) async fn perform(
         Action::Fence { epoch, .. } => {
             Box::new(move |state| Ok(state.stored.promise.fence(epoch)?))
         }
+        Action::Claim { is_forced } => return claim(recovery, is_forced).await,
         Action::Decide(decision) => Box::new(move |state| decide(state, &decision)),
         Action::Activate { epoch } => {
             let layout = recovery.layout.clone();
@@ -54,6 +55,17 @@ pub(super) async fn perform(
     };
     recovery.blocking(|recovery| recovery.update(change)).await?;
     Ok(ActionResult::Done)
+}
+
+async fn claim(recovery: &Recovery, is_forced: bool) -> Result<ActionResult, ApiError> {
+    let missing = || ApiError::conflict("this member has no tiebreaker");
+    let record = recovery.tiebreaker.as_ref().ok_or_else(missing)?;
+    let reading = record.read(recovery.report().cluster_id).await.map_err(ApiError::unavailable)?;
+    let found = reading.grant.clone();
+    if let Some(grant) = tiebreaker::claim(found.as_ref(), &recovery.config.site, is_forced) {
+        record.swap(reading, grant).await.map_err(ApiError::unavailable)?;
+    }
+    Ok(ActionResult::Grant(found))
 }
 
 fn decide(state: &mut State, decision: &Decision) -> Result<(), ApiError> {

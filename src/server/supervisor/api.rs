@@ -23,7 +23,8 @@ use super::{Recovery, actions, divergence};
 use crate::{
     centers::{
         protocol::{
-            ACTION_PATH, CLUSTER_PATH, DIVERGENCE_PATH, DivergenceRequest, MEMBER_PATH, PATH_PREFIX,
+            ACTION_PATH, Action, CLUSTER_PATH, DIVERGENCE_PATH, DivergenceRequest, MEMBER_PATH,
+            PATH_PREFIX,
         },
         rules::promotion::Conflict,
     },
@@ -151,7 +152,14 @@ async fn route(
         (&Method::GET, CLUSTER_PATH) => json(&recovery.cluster_report()),
         (&Method::POST, ACTION_PATH) => {
             let parameters = request.extensions().get::<audit::Parameters>().cloned();
-            let action = read_operator_request(&recovery, request, &context).await?;
+            // A member can do as much through the peer port.
+            let is_member =
+                recovery.tiebreaker.is_some() && context.role() == Some(ClientRole::Member);
+            let may_send = |action: &Action| action.is_part_of_takeover();
+            let action = match is_member {
+                true => Some(read_json(request).await?).filter(may_send).ok_or_else(denied)?,
+                false => read_operator_request(&recovery, request, &context).await?,
+            };
             parameters.unwrap_or_default().set(encode(&action)?.trim_end().to_owned());
             json(&actions::perform(&recovery, action).await?)
         }
@@ -174,7 +182,7 @@ async fn route(
 }
 
 /// Authorizes a request and parses its body. A deployment without TLS has no identities, and an
-/// open peer port. Browsers always send `Origin` with a POST, and no page has a reason to send one.
+/// open peer port.
 async fn read_operator_request<T: DeserializeOwned>(
     recovery: &Recovery,
     request: Request<HttpBody>,
@@ -182,9 +190,21 @@ async fn read_operator_request<T: DeserializeOwned>(
 ) -> Result<T, ApiError> {
     let has_tls = context.is_tls || recovery.config.client_transport_security.has_certificate();
     let is_operator = !has_tls || context.role() == Some(ClientRole::Operator);
-    if !is_operator || request.headers().contains_key(header::ORIGIN) {
-        let message = "permission denied: this request requires the operator certificate";
-        return Err(ApiError(StatusCode::FORBIDDEN, message.to_owned()));
+    if !is_operator {
+        return Err(denied());
+    }
+    read_json(request).await
+}
+
+fn denied() -> ApiError {
+    let message = "permission denied: this request requires the operator certificate";
+    ApiError(StatusCode::FORBIDDEN, message.to_owned())
+}
+
+/// Browsers always send `Origin` with a POST, and no page has a reason to send one.
+async fn read_json<T: DeserializeOwned>(request: Request<HttpBody>) -> Result<T, ApiError> {
+    if request.headers().contains_key(header::ORIGIN) {
+        return Err(denied());
     }
     let body = Limited::new(request.into_body(), REQUEST_BYTES_MAX).collect();
     let body = tokio::time::timeout(BODY_TIMEOUT, body).await.map_err(ApiError::invalid)?;

@@ -1,11 +1,15 @@
 //! The steps of failback that run on the leader.
 
 use tripod_raft::{MemberError, Peer, RaftNode};
-use tripod_storage::command::Command;
+use tripod_storage::command::{AlarmKind, Command};
 
 use super::{Recovery, api::ApiError};
 use crate::{
-    centers::protocol::{Action, ActionResult},
+    centers::{
+        member::alone,
+        protocol::{Action, ActionResult},
+        rules::tiebreaker::is_promoted,
+    },
     config::{Url, member_id},
     server::corruption,
 };
@@ -39,13 +43,17 @@ pub(super) async fn perform(recovery: &Recovery, action: Action) -> Result<Actio
         Action::PromoteLearner(id) => node.promote(id).await?,
         Action::DemoteVoter(id) => node.demote_voters([id].into()).await?,
         Action::TransferLeader(id) => node.transfer_leader(id).await?,
+        Action::GoAlone => go_alone(recovery, &node).await?,
         Action::Barrier => drop(commit().await?),
         Action::Hash => {
             let hashes = corruption::hash_all_members(&node).await;
             let (revision, hashes) = hashes.map_err(ApiError::unavailable)?;
             return Ok(ActionResult::Hashes { revision, hashes });
         }
-        Action::CompleteFailback { .. } if node.state().read().remote_members().is_empty() => {
+        Action::CompleteFailback { .. }
+            if !recovery.layout.get().is_spread
+                && node.state().read().remote_members().is_empty() =>
+        {
             return Err(ApiError::unavailable("no remote member confirms writes yet"));
         }
         Action::CompleteFailback { epoch } => {
@@ -56,6 +64,25 @@ pub(super) async fn perform(recovery: &Recovery, action: Action) -> Result<Actio
         _ => return Err(ApiError::invalid("this action does not run on the leader")),
     }
     Ok(ActionResult::Done)
+}
+
+/// The operator vouches that the remote site is down, so a tiebreaker that gives no answer is passed over.
+async fn go_alone(recovery: &Recovery, node: &RaftNode) -> Result<(), ApiError> {
+    let term = node.term();
+    if let Some(tiebreaker) = &recovery.tiebreaker
+        && let Ok(reading) = tiebreaker.read(node.config().cluster_id).await
+        && is_promoted(reading.grant.as_ref())
+    {
+        return Err(ApiError::conflict(format!(
+            "the tiebreaker has let the remote site take over; run 'tripod center failback' once it \
+             is reachable. If it is lost for good, restart the tiebreaker or delete its key {}",
+            tiebreaker.key
+        )));
+    }
+    if !node.state().read().has_alarm(AlarmKind::Remote) {
+        return Err(ApiError::conflict("the remote site confirms writes again"));
+    }
+    alone::commit(node, term, Command::Alone(true)).await.map_err(ApiError::unavailable)
 }
 
 /// Adds `peer` with an ID that has no history. A repeated request returns the same ID.

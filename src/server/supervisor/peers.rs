@@ -5,6 +5,7 @@
 use std::{sync::Arc, time::Instant};
 
 use tokio::{sync::watch, task::JoinSet};
+use tripod_net::tls::Connector;
 
 use super::{
     Recovery,
@@ -15,15 +16,15 @@ use super::{
 use crate::{
     centers::protocol::{MemberReport, RecoveryClient},
     config::{ClusterState, Config},
-    server::{StartError, security},
+    server::StartError,
 };
 
 /// Runs one task per peer, and follows `reloads`, until the set is dropped.
 pub(super) fn poll(
     recovery: &Arc<Recovery>,
+    tls: Option<Arc<Connector>>,
     mut reloads: watch::Receiver<Option<Config>>,
-) -> Result<JoinSet<()>, StartError> {
-    let tls = security::client_connector(&recovery.config, &recovery.certificates.inventory)?;
+) -> JoinSet<()> {
     let (recovery, mut task) = (Arc::clone(recovery), JoinSet::new());
     task.spawn(async move {
         loop {
@@ -39,7 +40,7 @@ pub(super) fn poll(
             recovery.reload(&config);
         }
     });
-    Ok(task)
+    task
 }
 
 /// Returns whether `peer` leads the cluster of `local`, and `local` is not in its membership.

@@ -19,7 +19,11 @@ use super::{
 };
 use crate::{
     centers::{
-        member::layout::{Layout, SharedLayout},
+        member::{
+            durability::refuses_writes,
+            layout::{Layout, SharedLayout},
+            tiebreaker::Tiebreaker,
+        },
         protocol::{ClusterReport, MemberReport, PeerContact, Phase, RaftReport},
     },
     config::{CenterMember, Config},
@@ -29,6 +33,7 @@ use crate::{
         certificates::Certificates,
         lifecycle,
         report::{self, LAG_MAX},
+        security,
     },
     service::usage::Usage,
 };
@@ -56,6 +61,8 @@ pub(super) struct State {
     /// The frozen log of a fenced member, once it has been read.
     pub(super) summary: Option<Summary>,
     pub(super) start_without_remote: bool,
+    /// See [`MemberReport::has_served`].
+    pub(super) has_served: bool,
 }
 
 /// The parts of a member whose Raft node has started.
@@ -90,6 +97,7 @@ pub(in crate::server) struct Recovery {
     /// The same, with the members and centers of the last reload. Locked while `layout` changes.
     pub(super) reloaded: Mutex<Config>,
     pub(in crate::server) layout: SharedLayout,
+    pub(in crate::server) tiebreaker: Option<Arc<Tiebreaker>>,
     /// Outlives the member, because the standby front end also needs renewed certificates.
     pub(in crate::server) certificates: Certificates,
     /// Shared with the member, because the recovery API is also served without one.
@@ -125,7 +133,12 @@ impl Recovery {
         let (lifecycle, platform) = (dependencies.state.subscribe(), dependencies.platform.clone());
         let state = data::load_state(&config, &*platform)?;
         let (served, woken) = Served::load(&config);
+        let tls = security::tiebreaker_connector(&config)?;
         let recovery = Arc::new(Self {
+            tiebreaker: config
+                .policy()
+                .has_tiebreaker
+                .then(|| Tiebreaker::new(&config, tls, platform.clone())),
             certificates: Certificates::start(&config)?,
             audit_log: crate::server::audit::open(&config)?,
             reloaded: Mutex::new(config.clone()),
@@ -231,7 +244,7 @@ impl Recovery {
     pub(super) fn finish_start(&self) -> Result<(), StartError> {
         let epoch = self.node().map_or(0, |node| node.state().read().epoch());
         self.update(|state| {
-            state.phase = Phase::Serving;
+            (state.phase, state.has_served) = (Phase::Serving, true);
             if state.stored.pending.is_none() {
                 let promise = &mut state.stored.promise;
                 promise.epoch = promise.epoch.max(epoch);
@@ -345,7 +358,7 @@ impl Recovery {
     }
 
     pub(super) fn report(&self) -> MemberReport {
-        let State { stored, ids, phase, summary, .. } = self.state();
+        let State { stored, ids, phase, summary, has_served, .. } = self.state();
         let Stored { promise, is_catching_up, pending, archives, restored_us, primary, lost_data } =
             stored;
         let (cluster_id, member_id) = match (&pending, ids.unwrap_or_default()) {
@@ -369,12 +382,19 @@ impl Recovery {
         let (disk, usage) = (self.disk.lock().clone(), self.usage.lock().clone());
         let kubernetes = self.kubernetes.lock().clone();
         let own = report::own(node.as_ref(), &self.certificates.inventory, &usage, &kubernetes);
+        let durability_settings = config.durability_settings();
+        let differs =
+            |(peer, ..): &(MemberReport, _, _)| peer.durability_settings != durability_settings;
+        let peer_settings_differ = self.peers.lock().values().flat_map(|it| &it.last).any(differs);
         MemberReport {
             format_version_max: self.config.format_version_max,
-            durability_settings: tripod_common::durability::settings(
-                config.default_durability,
-                config.when_site_lost,
-            ),
+            durability_settings,
+            peer_settings_differ,
+            refuses_writes: node
+                .iter()
+                .any(|it| refuses_writes(&it.state().read(), config.policy())),
+            tiebreaker: self.tiebreaker.as_ref().map(|it| it.report(cluster_id)),
+            has_served,
             election_timeout_ms: Some(config.election_timeout_ms),
             cluster: config.initial_cluster_token.clone(),
             name: config.name.clone(),

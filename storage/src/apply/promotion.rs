@@ -102,7 +102,23 @@ impl StateMachine {
             }
         }
         self.tables.set_remote_members(Vec::new());
-        self.tables.clear_alarm(0, AlarmKind::Remote);
+        self.set_alone(false);
+    }
+
+    /// Returns whether any member has raised the stored alarm of this `kind`.
+    #[must_use]
+    pub fn has_alarm(&self, kind: AlarmKind) -> bool {
+        self.tables.has_alarm(kind)
+    }
+
+    pub(super) fn set_alone(&mut self, is_alone: bool) {
+        for alarm in [AlarmKind::Remote, AlarmKind::Alone] {
+            if is_alone {
+                self.tables.raise_alarm(0, alarm);
+            } else {
+                self.tables.clear_alarm(0, alarm);
+            }
+        }
     }
 
     /// Ends the promotion that started `epoch`, if it is the current one.

@@ -121,6 +121,7 @@ fn is_internal(command: &Command) -> bool {
         | Command::RemoteMembers { .. }
         | Command::Promote(_)
         | Command::CompleteFailback { .. }
+        | Command::Alone(_)
         | Command::OverQuota { .. }
         | Command::OverReserve
         | Command::Noop => true,

@@ -201,7 +201,7 @@ impl<W: Write + Seek> BackupWriter<W> {
             .alarms
             .iter()
             .filter(|(_, alarm)| {
-                !matches!(alarm, AlarmKind::Promoted | AlarmKind::Backup | AlarmKind::Migrating)
+                !alarm.is_state() && !matches!(alarm, AlarmKind::Backup | AlarmKind::Tiebreaker)
             })
             .map(|&(member_id, alarm)| etcd_wire::encode_alarm(member_id, alarm.number()))
             .collect();

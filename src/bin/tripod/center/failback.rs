@@ -71,3 +71,21 @@ pub(crate) struct StartArgs {
 pub(super) async fn start(args: &StartArgs) -> anyhow::Result<()> {
     Ok(deployment::open(&args.dir)?.0.start_without_remote().await?)
 }
+
+/// Arguments of `center go-alone`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct GoAloneArgs {
+    /// Directory created by 'apply', 'render' or 'up'
+    #[arg(long, value_name = "DIR", default_value = super::DEFAULT_DIR)]
+    dir: PathBuf,
+}
+
+/// Lets a primary site that refuses writes go on without the remote site.
+pub(super) async fn go_alone(args: &GoAloneArgs) -> anyhow::Result<()> {
+    deployment::open(&args.dir)?.0.go_alone().await?;
+    output::print_line(
+        "Writes are acknowledged without the remote site, until it has returned and caught up.\nDo \
+         not promote it before the ALONE alarm has cleared: it lacks those writes.",
+    );
+    Ok(())
+}

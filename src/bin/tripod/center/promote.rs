@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::ensure;
-use tripod::deployment::{Coordinator, DataLoss, MemberPlan, PromotionPlan};
+use tripod::deployment::{Coordinator, DataLoss, MemberPlan, PromotionPlan, Proof};
 
 use super::deployment;
 use crate::output;
@@ -16,7 +16,11 @@ pub(crate) struct PromoteArgs {
     /// Name of the promoted site, instead of typing it at the prompt
     #[arg(long, value_name = "SITE")]
     confirm: Option<String>,
-    /// Proceed with too few remote members, which can lose writes made with site durability
+    /// Vouch that the primary site is down and had not gone on alone. Otherwise, acknowledged writes are
+    /// lost, and a lock can have two holders
+    #[arg(long)]
+    primary_is_down: bool,
+    /// Proceed although acknowledged writes may be lost, as with too few remote members
     #[arg(long)]
     accept_data_loss: bool,
     /// Show what would happen and change nothing
@@ -29,7 +33,11 @@ pub(crate) struct PromoteArgs {
 
 pub(super) async fn run(args: &PromoteArgs) -> anyhow::Result<()> {
     let (coordinator, stopwatch) = deployment::open(&args.dir)?;
-    let data_loss = if args.accept_data_loss { DataLoss::Accept } else { DataLoss::Refuse };
+    let data_loss = match args {
+        PromoteArgs { accept_data_loss: true, .. } => DataLoss::Accept,
+        PromoteArgs { primary_is_down: true, .. } => DataLoss::PrimaryIsDown,
+        _ => DataLoss::Refuse,
+    };
     let plan = coordinator.plan_promotion(&args.center, data_loss).await?;
     output::print_line(&match plan.promoted_epoch() {
         Some(epoch) => format!("The cluster is already promoted, in epoch {epoch}."),
@@ -79,9 +87,22 @@ fn preview(coordinator: &Coordinator, plan: &PromotionPlan<'_>) -> String {
         Some(age) => format!("{} s ago", age.as_secs()),
         None => "before the remote members last started".to_owned(),
     };
-    let site_writes = match plan.shortfall() {
-        None => "none is lost".to_owned(),
-        Some(shortfall) => format!("SOME MAY BE LOST: {shortfall}"),
+    let site_writes = match (plan.shortfall(), plan.proof()) {
+        (Some(shortfall), _) => format!("SOME MAY BE LOST: {shortfall}"),
+        (_, Err(doubt)) if doubt.can_be_vouched_for() => {
+            format!("SOME MAY BE LOST unless {primary} is down and had not gone on alone: {doubt}")
+        }
+        (_, Err(doubt)) => format!("SOME MAY BE LOST: {doubt}"),
+        (_, Ok(Proof::Tiebreaker)) => "none is lost, as the tiebreaker confirms".to_owned(),
+        (_, Ok(Proof::NeverAlone)) => {
+            "none is lost, unless someone has run 'tripod center go-alone' since that contact"
+                .to_owned()
+        }
+        _ if plan.may_have_older_disks() => {
+            "SOME MAY BE LOST if a member has restarted from an older disk".to_owned()
+        }
+        (_, Ok(Proof::NotPromised)) => "none that the remote site has confirmed is lost".to_owned(),
+        (_, Ok(_)) => "none is lost".to_owned(),
     };
     format!(
         "Promoting site {site} of cluster {cluster}.\n\n{table}\n\n\

@@ -124,12 +124,8 @@ async fn check_health(client: &Client) -> Result<(), String> {
         .await
         .map_err(|_| "Unable to fetch the alarm list".to_owned())?;
     let mut alarms = alarms.alarms;
-    alarms.retain(|alarm| {
-        !matches!(
-            alarm.alarm(),
-            AlarmType::Remote | AlarmType::Promoted | AlarmType::Backup | AlarmType::Migrating
-        )
-    });
+    // Tripod's own alarms do not make a member unhealthy.
+    alarms.retain(|alarm| alarm.alarm < AlarmType::Remote as i32);
     if alarms.is_empty() {
         return Ok(());
     }

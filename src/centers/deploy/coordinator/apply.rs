@@ -264,9 +264,9 @@ impl Coordinator {
         };
         let machines = join_all(self.expected.iter().map(inspect)).await;
         let installed = machines.iter().filter_map(|machine| machine.installed.as_ref());
-        let own = installed.filter(|installed| installed.cluster() == self.manifest.name());
+        let own = installed.filter(|installed| installed.cluster() == self.manifest().name());
         let listed = own.flat_map(Installed::members).chain(previous.iter().cloned()).collect();
-        let (manifest, former) = (&self.manifest, Vec::new());
+        let (manifest, former) = (self.manifest(), Vec::new());
         let mut observed = Observed { manifest, layout: manifest, machines, former };
         observed.former = join_all(unknown(&observed, listed).iter().map(inspect)).await;
         self.fetch_reports(&mut observed).await;
@@ -283,7 +283,7 @@ impl Coordinator {
         let machines = observed.machines.iter_mut().chain(&mut observed.former);
         join_all(machines.map(|it| self.fetch_report(it))).await;
         let layout = self.current(observed.all().filter_map(|it| it.report.as_ref()));
-        observed.layout = &layout.manifest;
+        observed.layout = layout.manifest();
     }
 
     async fn fetch_report(&self, machine: &mut Machine) {
@@ -292,7 +292,7 @@ impl Coordinator {
             return;
         }
         match self.query(&machine.running_member(), REPORT_TIMEOUT).await {
-            Ok(report) if report.cluster == self.manifest.name() => {
+            Ok(report) if report.cluster == self.manifest().name() => {
                 // See `Observed::unlisted`.
                 if machine.member.site.is_empty() {
                     machine.member.site.clone_from(&report.site);
@@ -386,7 +386,7 @@ impl Coordinator {
     }
 
     fn peer_urls(&self, machine: &Machine) -> Vec<String> {
-        let own = self.manifest.members().filter(|(_, member)| member.name == machine.name());
-        own.map(|(_, member)| rendered::url(&self.manifest, member, rendered::PEER_PORT)).collect()
+        let own = self.manifest().members().filter(|(_, member)| member.name == machine.name());
+        own.map(|(_, member)| rendered::url(self.manifest(), member, rendered::PEER_PORT)).collect()
     }
 }

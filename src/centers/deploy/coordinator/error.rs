@@ -4,7 +4,9 @@ use std::fmt;
 
 use super::{Goal, Survey};
 use crate::centers::{
-    deploy::manifest::ReadManifestError, protocol::RequestError, rules::promotion::Shortfall,
+    deploy::manifest::ReadManifestError,
+    protocol::RequestError,
+    rules::{promotion::Shortfall, proof::Doubt},
 };
 
 /// The reason that a rendered directory cannot be used.
@@ -29,6 +31,8 @@ pub enum Operation {
     Failback,
     /// The start of the primary site without the remote one.
     Start,
+    /// The decision to acknowledge writes without the remote site.
+    GoAlone,
     /// The planned move to the other site.
     Switchover,
     /// The change of a cluster to match its manifest.
@@ -41,6 +45,7 @@ impl fmt::Display for Operation {
             Self::Promotion => "promotion",
             Self::Failback => "failback",
             Self::Start => "start",
+            Self::GoAlone => "go-alone",
             Self::Switchover => "switchover",
             Self::Apply => "apply",
         })
@@ -193,6 +198,14 @@ pub enum Cause {
          or pass --accept-data-loss"
     )]
     Shortfall(Shortfall),
+    /// Nothing proves that the primary site has acknowledged no write alone. The message names the
+    /// [`DataLoss`](super::DataLoss) that overrides this.
+    #[error("{0}; {remedy}", remedy = match .0.can_be_vouched_for() {
+        true => "if you are certain that the primary site is down and had not gone on alone, pass \
+                 --primary-is-down",
+        false => "bring the other members back, or pass --accept-data-loss",
+    })]
+    Unproven(Doubt),
     /// No fenced member has a usable log.
     #[error("no member has a log")]
     NoLog,

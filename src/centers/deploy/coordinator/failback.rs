@@ -3,7 +3,7 @@
 
 use std::{io, time::Duration};
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     Cause, Coordinator, Goal,
@@ -14,7 +14,9 @@ use super::{
 };
 use crate::{
     centers::{
-        protocol::{Action, ActionResult, DivergenceSummary, LostWrite, MemberReport, Phase},
+        protocol::{
+            Action, ActionResult, DivergenceSummary, Grant, LostWrite, MemberReport, Phase,
+        },
         rules::{preference::rank, promotion::check_majority},
     },
     config::{CenterMember, member_id::initial_member_id},
@@ -22,6 +24,8 @@ use crate::{
 
 /// How long members that have just returned may take to reach the others and fence themselves.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the leader may take to tell the tiebreaker that the sites are in sync.
+const ATTEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Number of attempts to hash all members between two compactions.
 const HASH_ATTEMPTS: usize = 5;
 
@@ -217,9 +221,21 @@ impl FailbackPlan<'_> {
         compare_hashes(cluster, &members).await?;
         restore_layout(cluster, &members).await?;
         if was_promoted {
-            wait_for_ack_set(cluster.coordinator, members).await?;
+            if !cluster.coordinator.durability.is_spread {
+                wait_for_ack_set(cluster.coordinator, members).await?;
+            }
             cluster.act("clear the PROMOTED alarm", Action::CompleteFailback { epoch }).await?;
         }
+        // The next loss of a site needs the tiebreaker's record. `status` reports if it stays missing.
+        let mut is_recorded = |leader: &MemberReport| {
+            Ok(leader
+                .tiebreaker
+                .iter()
+                .all(|it| it.grant == Some(Grant::InSync) || it.error.is_some()))
+        };
+        let recorded =
+            cluster.coordinator.wait_for(&cluster.leader.name, Goal::CatchUp, &mut is_recorded);
+        let _ = timeout(ATTEST_TIMEOUT, recorded).await;
         Ok(())
     }
 }
@@ -261,7 +277,7 @@ pub(super) async fn restore_layout(
         cluster.act(&format!("make {name} a voter"), Action::PromoteLearner(*member_id)).await?;
     }
     let order: Vec<String> =
-        coordinator.manifest.preference().into_iter().map(Into::into).collect();
+        coordinator.manifest().preference().into_iter().map(Into::into).collect();
     let preferred = voters
         .iter()
         .min_by_key(|member| (rank(&order, &member.center), member.name != cluster.leader.name));

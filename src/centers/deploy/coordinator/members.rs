@@ -73,7 +73,11 @@ impl HttpMembers {
     /// Reaches the members of a manifest with `tls: false`.
     #[must_use]
     pub fn plaintext() -> Self {
-        Self { tls: None, idle: Mutex::default() }
+        Self::with_connector(None)
+    }
+
+    pub(super) fn with_connector(tls: Option<Arc<Connector>>) -> Self {
+        Self { tls, idle: Mutex::default() }
     }
 
     /// Uses the operator's certificate in `dir`, the output of `tripod center render`.
@@ -98,7 +102,7 @@ impl HttpMembers {
         let settings = Settings { cert_file, key_file, files, ..Settings::default() };
         let connector = Connector::new(settings, Trust::File(trusted_ca_file));
         let connector = connector.map_err(|error| OpenError::Tls(error.into()))?;
-        Ok(Self { tls: Some(Arc::new(connector)), ..Self::plaintext() })
+        Ok(Self::with_connector(Some(Arc::new(connector))))
     }
 
     fn take(&self, member: &CenterMember) -> RecoveryClient {

@@ -46,6 +46,8 @@ pub enum Progress {
     Resuming { epoch: u64 },
     /// `members` have stopped, and take no further part in any epoch below `epoch`.
     Fenced { members: Vec<String>, epoch: u64 },
+    /// The primary site may serve reads for this long, so the new epoch waits.
+    WaitingForLease(std::time::Duration),
     /// The log of `member` is not a candidate for the new epoch.
     LogUnusable { member: String, reason: Unusable },
     /// The new epoch continues the log of `member`, which ends at `term` and `index`.
@@ -98,6 +100,13 @@ impl fmt::Display for Progress {
             Self::Resuming { epoch } => write!(f, "resuming the promotion to epoch {epoch}"),
             Self::Fenced { members, epoch } => {
                 write!(f, "fenced {} for epoch {epoch}", members.join(", "))
+            }
+            Self::WaitingForLease(time) => {
+                write!(
+                    f,
+                    "waiting {:.1} s, until the primary site serves no reads",
+                    time.as_secs_f64()
+                )
             }
             Self::LogUnusable { member, reason } => {
                 write!(f, "not using the log of {member}: {reason}")

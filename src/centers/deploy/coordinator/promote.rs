@@ -9,23 +9,24 @@ use futures::{
     future::{join_all, select_ok},
     stream::FuturesUnordered,
 };
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tripod_raft::LogPosition;
 
 use super::{
-    Cause, Coordinator, Goal,
+    Cause, Coordinator, DataLoss, Goal,
     Operation::Promotion,
     POLL_INTERVAL, Progress, REPORT_TIMEOUT, RecoveryError, Survey,
     cluster::{Cluster, check_not_superseded},
     is_promoted,
+    proof::Consent,
     voters::complete,
 };
 use crate::{
     centers::{
-        deploy::rendered,
         protocol::{Action, Decision, MemberReport, Phase, RequestError},
         rules::{
             promotion::{self, Shortfall, Sites, expected_log},
+            proof::{Doubt, Proof, has_stayed_up, reported_grant},
             switchover::may_promote_primary,
         },
     },
@@ -42,25 +43,6 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(15);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(120);
 /// An older plan is checked again before it runs, because a person may have been asked meanwhile.
 const PLAN_AGE_MAX: Duration = Duration::from_millis(200);
-
-/// Whether a promotion may lose writes that were made with `site` durability.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DataLoss {
-    /// Refuse the promotion unless enough remote members are available to rule that out.
-    Refuse,
-    /// Promote with the remote members that are available.
-    Accept,
-}
-
-impl DataLoss {
-    /// Returns the shortfall that is accepted, if there is one.
-    fn allow(self, checked: Result<(), Shortfall>) -> Result<Option<Shortfall>, Cause> {
-        match checked {
-            Err(shortfall) if self == Self::Refuse => Err(Cause::Shortfall(shortfall)),
-            checked => Ok(checked.err()),
-        }
-    }
-}
 
 /// Why the new epoch cannot continue a member's log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -102,16 +84,20 @@ pub struct MemberPlan {
 /// Writes with `quorum` durability that had not reached the remote site are lost by a promotion. If
 /// the primary site is only partitioned, it accepts such writes until it reaches the remote site
 /// again. [`FailbackPlan::lost_writes`](super::FailbackPlan::lost_writes) lists both.
+/// [`PromotionPlan::proof`] says whether other writes can be lost.
 #[derive(Debug)]
 #[must_use = "nothing happens until the plan is run"]
 pub struct PromotionPlan<'a> {
     coordinator: &'a Coordinator,
     site: String,
-    data_loss: DataLoss,
+    consent: Consent,
     survey: Survey,
     surveyed_at: Instant,
-    shortfall: Option<Shortfall>,
+    risks: Risks,
 }
+
+/// The shortfall that is accepted, if any, and the proof or the doubt that is.
+type Risks = (Option<Shortfall>, Result<Proof, Doubt>);
 
 /// A completed promotion.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -128,18 +114,30 @@ impl Coordinator {
     /// site. Waits up to three election timeouts for the members to notice a recent failure.
     ///
     /// # Errors
-    /// Refuses if the cluster still works ([`Cause::HasLeader`]), or if `site` writes could be lost
-    /// and `data_loss` does not accept that ([`Cause::Shortfall`]).
+    /// Refuses if the cluster still works ([`Cause::HasLeader`]), or if acknowledged writes could be lost
+    /// and `data_loss` does not accept that ([`Cause::Shortfall`], [`Cause::Unproven`]).
     pub async fn plan_promotion(
         &self,
         center: &str,
         data_loss: DataLoss,
     ) -> Result<PromotionPlan<'_>, RecoveryError> {
+        self.plan(center, Consent::Operator(data_loss)).await
+    }
+
+    /// Promotes `site` without an operator, if the tiebreaker proves that nothing is lost.
+    pub(crate) async fn take_over(&self, site: &str) -> Result<Promoted, RecoveryError> {
+        self.plan(site, Consent::Tiebreaker).await?.run().await
+    }
+
+    async fn plan(
+        &self,
+        center: &str,
+        consent: Consent,
+    ) -> Result<PromotionPlan<'_>, RecoveryError> {
         let reversed = self.reversed.as_deref().filter(|it| it.promoted_site(center).is_ok());
         let coordinator = reversed.filter(|_| self.promoted_site(center).is_err()).unwrap_or(self);
         let site = coordinator.promoted_site(center).map_err(|cause| Promotion.refused(cause))?;
-        let election_timeout = Duration::from_millis(rendered::election_timeout_ms(&self.manifest));
-        let deadline = Instant::now() + DETECTION_ELECTION_TIMEOUTS * election_timeout;
+        let deadline = Instant::now() + DETECTION_ELECTION_TIMEOUTS * self.timing.0;
         loop {
             let is_last = Instant::now() >= deadline;
             let survey =
@@ -148,16 +146,16 @@ impl Coordinator {
                 let is_remote = self.current(&survey.reports).promoted_site(center);
                 is_remote.map_err(|cause| Promotion.refused(cause))?;
             }
-            match check(coordinator.sites(), &survey, data_loss) {
-                Ok(shortfall) => {
+            match coordinator.check_promotion(&site, &survey, consent) {
+                Ok(risks) => {
                     let surveyed_at = Instant::now();
                     return Ok(PromotionPlan {
                         coordinator,
                         site,
-                        data_loss,
+                        consent,
                         survey,
                         surveyed_at,
-                        shortfall,
+                        risks,
                     });
                 }
                 // The members of an interrupted promotion may be about to complete it.
@@ -172,15 +170,35 @@ impl Coordinator {
 
     fn promoted_site(&self, name: &str) -> Result<String, Cause> {
         let primary = self.primary_site().to_owned();
-        let remote = || self.manifest.centers().filter(|center| center.site != primary);
-        if let Some(center) = remote().find(|center| center.name == name || center.site == name) {
-            return Ok(center.site.clone());
+        let remote = || self.expected.iter().filter(|member| member.site != primary);
+        if let Some(member) = remote().find(|member| member.center == name || member.site == name) {
+            return Ok(member.site.clone());
         }
-        let centers: Vec<_> = remote().map(|center| center.name.clone()).collect();
+        let mut centers: Vec<_> = remote().map(|member| member.center.clone()).collect();
+        centers.dedup();
         if centers.is_empty() {
             return Err(Cause::OneSite);
         }
         Err(Cause::NotRemote { name: name.to_owned(), primary, centers })
+    }
+
+    /// Refuses a promotion that is unnecessary, or riskier than `consent` allows.
+    fn check_promotion(
+        &self,
+        site: &str,
+        survey: &Survey,
+        consent: Consent,
+    ) -> Result<Risks, Cause> {
+        let (sites, reports) = (self.sites(), &survey.reports[..]);
+        let shortfall = check(sites, survey, consent.data_loss())?;
+        let mut usable = reports.to_vec();
+        usable.retain(|member| unusable(sites, member, reports).is_none());
+        let proof = self.prove(site, &usable, &reported_grant(sites, reports));
+        // A decision is persisted only after these checks.
+        if promoted_leader(survey).is_none() && resumable(sites, reports).is_none() {
+            consent.allow(&proof, reports)?;
+        }
+        Ok((shortfall, proof))
     }
 
     async fn survey_for_promotion(&self) -> Result<Survey, Cause> {
@@ -216,7 +234,22 @@ impl PromotionPlan<'_> {
     /// [`DataLoss::Refuse`].
     #[must_use]
     pub fn shortfall(&self) -> Option<Shortfall> {
-        self.shortfall
+        self.risks.0
+    }
+
+    /// Returns why no write is lost that was acknowledged with the default durability.
+    ///
+    /// # Errors
+    /// Returns the doubt that the caller has accepted, or an earlier caller whose promotion is resumed.
+    pub fn proof(&self) -> Result<Proof, Doubt> {
+        self.risks.1.clone()
+    }
+
+    /// Returns whether too many remote members have restarted since they last followed the leader to rule
+    /// out that their disks are older copies, which would lack confirmed writes.
+    #[must_use]
+    pub fn may_have_older_disks(&self) -> bool {
+        !has_stayed_up(self.coordinator.sites(), &self.survey.reports)
     }
 
     /// Returns how long before the plan was made a remote member last reached the primary site, or
@@ -261,8 +294,8 @@ impl PromotionPlan<'_> {
         if self.surveyed_at.elapsed() > PLAN_AGE_MAX && self.promoted_epoch().is_none() {
             let survey = coordinator.survey_for_promotion().await;
             self.survey = survey.map_err(|cause| Promotion.refused(cause))?;
-            let checked = check(coordinator.sites(), &self.survey, self.data_loss);
-            checked.map_err(|cause| Promotion.refused_after(&self.survey, cause))?;
+            let checked = coordinator.check_promotion(&self.site, &self.survey, self.consent);
+            self.risks = checked.map_err(|cause| Promotion.refused_after(&self.survey, cause))?;
         }
         let mut result = self.run_steps().await;
         // The members of an interrupted promotion may have completed it since they were surveyed.
@@ -270,7 +303,7 @@ impl PromotionPlan<'_> {
             && is_under_way(&self.survey)
             && let Ok(survey) = coordinator.survey_for_promotion().await
             && promoted_leader(&survey).is_some()
-            && check(coordinator.sites(), &survey, self.data_loss).is_ok()
+            && check(coordinator.sites(), &survey, self.consent.data_loss()).is_ok()
         {
             self.survey = survey;
             result = self.run_steps().await;
@@ -299,12 +332,7 @@ impl PromotionPlan<'_> {
     async fn start_epoch(&self) -> Result<MemberReport, Cause> {
         let (coordinator, reports) = (self.coordinator, &self.survey.reports[..]);
         let sites = coordinator.sites();
-        let can_elect = |decision: &&Decision| {
-            decision.site != sites.primary
-                && decision.voters.iter().all(|it| !promotion::is_cut_off(sites, &it.name, reports))
-        };
-        let resumable = promotion::resumable_decision(sites, reports).filter(can_elect);
-        let (decision, mut members) = match resumable {
+        let (decision, mut members) = match resumable(sites, reports) {
             Some(decision) => {
                 coordinator.progress(&Progress::Resuming { epoch: decision.epoch });
                 (decision.clone(), reports.to_vec())
@@ -322,7 +350,7 @@ impl PromotionPlan<'_> {
         if let Some(rejection) = rejection.filter(|_| !has_seed || majority.is_err()) {
             return Err(rejection);
         }
-        self.data_loss.allow(majority)?;
+        self.consent.data_loss().allow(majority)?;
         if !has_seed {
             return Err(Cause::SeedLost);
         }
@@ -345,9 +373,12 @@ impl PromotionPlan<'_> {
 
     /// Fences the members and chooses among their logs. Also returns those whose logs can be used.
     async fn decide(&self) -> Result<(Decision, Vec<MemberReport>), Cause> {
-        let sites = self.coordinator.sites();
+        let (coordinator, sites) = (self.coordinator, self.coordinator.sites());
         let epoch = promotion::next_epoch(&self.survey.reports);
+        // If the primary site has asked first, the remote members must stay able to follow it.
+        coordinator.claim(&self.site, &self.survey.reports, self.consent).await?;
         let mut fenced = self.fence(epoch).await?;
+        let fenced_at = Instant::now();
         // A seed that is cut off could not send its log to the other voters.
         let mut linked = fenced.clone();
         linked.retain(|member| !promotion::is_cut_off(sites, &member.name, &self.survey.reports));
@@ -355,7 +386,13 @@ impl PromotionPlan<'_> {
             fenced = linked;
         }
         let (seed, log) = promotion::choose_seed(sites, &fenced).ok_or(Cause::NoLog)?;
-        self.data_loss.allow(promotion::check_remote(sites, &fenced))?;
+        self.consent.data_loss().allow(promotion::check_remote(sites, &fenced))?;
+        // The leader may have replaced the record until the fence was complete.
+        coordinator.claim(&self.site, &fenced, self.consent).await?;
+        if coordinator.durability.policy.has_tiebreaker {
+            coordinator.progress(&Progress::WaitingForLease(coordinator.timing.lease_wait()));
+            sleep_until(fenced_at + coordinator.timing.lease_wait()).await;
+        }
         let (member, LogPosition { term, index }) = (seed.name.clone(), log.last);
         self.coordinator.progress(&Progress::LogChosen { member, term, index });
         Ok((promotion::decide(sites, &self.site, epoch, &fenced).ok_or(Cause::NoLog)?, fenced))
@@ -380,7 +417,7 @@ impl PromotionPlan<'_> {
         self.collect_logs(&fenced, epoch, STRAGGLER_TIMEOUT, &mut frozen).await?;
         // Without its survivors, the old cluster may never have a quorum again. So they are fenced
         // only if the promotion can finish.
-        if self.data_loss == DataLoss::Accept || has_every_site_write(sites, &frozen) {
+        if self.consent.data_loss() == DataLoss::Accept || has_every_site_write(sites, &frozen) {
             // They have as much data to load as the remote members had.
             let patience = started.elapsed() + STRAGGLER_TIMEOUT;
             let survivors = fence_site(false).await?;
@@ -472,6 +509,14 @@ impl PromotionPlan<'_> {
         };
         self.coordinator.wait_for(name, Goal::Elect, &mut leads).await
     }
+}
+
+/// Returns the decision of an interrupted promotion, if its voters can still elect a leader.
+fn resumable<'a>(sites: Sites<'_>, reports: &'a [MemberReport]) -> Option<&'a Decision> {
+    promotion::resumable_decision(sites, reports).filter(|decision| {
+        decision.site != sites.primary
+            && decision.voters.iter().all(|it| !promotion::is_cut_off(sites, &it.name, reports))
+    })
 }
 
 fn has_every_site_write(sites: Sites<'_>, frozen: &[MemberReport]) -> bool {

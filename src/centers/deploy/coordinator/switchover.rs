@@ -38,9 +38,9 @@ impl Coordinator {
     /// Refuses unless the manifest has two sites, and all its members serve and have caught up within
     /// two seconds.
     pub async fn plan_switchover(&self, site: &str) -> Result<SwitchoverPlan<'_>, RecoveryError> {
-        let target = self.manifest.site_of(site).filter(|_| self.reversed.is_some());
+        let target = self.manifest().site_of(site).filter(|_| self.reversed.is_some());
         let target = target.ok_or_else(|| {
-            let sites = self.manifest.sites().into_iter().map(Into::into).collect();
+            let sites = self.manifest().sites().into_iter().map(Into::into).collect();
             Switchover.refused(Cause::NotSwitchable { name: site.to_owned(), sites })
         })?;
         let target = self.with_primary(Some(target));
@@ -54,7 +54,7 @@ impl<'a> SwitchoverPlan<'a> {
     /// Returns the manifest with the roles and voters that the cluster will have.
     #[must_use]
     pub fn manifest(&self) -> &Manifest {
-        &self.target.manifest
+        self.target.manifest()
     }
 
     /// Returns whether the site is the primary one already, so that there is nothing to do.

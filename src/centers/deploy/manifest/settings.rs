@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Keys that follow from other parts of the manifest, even where they are not rendered.
-const DERIVED: [&str; 15] = [
+const DERIVED: [&str; 16] = [
     "audit-log",
     "auto-compaction-retention",
     "backup",
@@ -30,6 +30,7 @@ const DERIVED: [&str; 15] = [
     "memory-limit-bytes",
     "oidc",
     "quota-backend-bytes",
+    "tiebreaker",
     "when-site-lost",
 ];
 

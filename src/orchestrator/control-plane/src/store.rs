@@ -117,8 +117,11 @@ pub trait Store: Debug + Send + Sync {
     ) -> Result<WriteDurability, StoreError>;
 
     /// Waits until the remote site has everything that earlier calls wrote or read. Returns
-    /// [`WriteDurability::Quorum`] if it does not and the store is configured to fall back.
-    fn wait_for_remote_site(&self) -> BoxFuture<'static, Result<WriteDurability, StoreError>>;
+    /// [`WriteDurability::Quorum`] if the cluster goes on without it, and nothing else was `requested`.
+    fn wait_for_remote_site(
+        &self,
+        requested: Option<WriteDurability>,
+    ) -> BoxFuture<'static, Result<WriteDurability, StoreError>>;
 }
 
 /// The promotion of a site after the loss of the primary site.

@@ -39,3 +39,21 @@ fn promotion_jumps_revision_and_survives_restart() {
         assert_eq!((machine.promoted_site(), machine.alarms()), (None, vec![]));
     }
 }
+
+#[test]
+fn going_on_alone_survives_a_restart_and_a_disarm_but_not_a_promotion() {
+    let engine = Arc::new(MemoryEngine::default());
+    let mut machine = StateMachine::open(engine.clone(), options()).unwrap();
+    let alarm = |action| Command::Alarm { action, member_id: 0, alarm: AlarmKind::Alone };
+    machine.apply_ok(alarm(AlarmAction::Activate));
+    assert_eq!(machine.alarms(), []);
+    machine.apply_ok(Command::Alone(true));
+    machine.apply_ok(alarm(AlarmAction::Deactivate));
+    machine.flush(&*engine);
+    let mut restarted = StateMachine::open(engine, options()).unwrap();
+    assert_eq!(restarted.alarms(), [(0, AlarmKind::Remote), (0, AlarmKind::Alone)]);
+    restarted.apply_ok(Command::Alone(false));
+    assert_eq!(restarted.alarms(), []);
+    machine.apply_ok(promote(1));
+    assert_eq!(machine.alarms(), [(0, AlarmKind::Promoted)]);
+}

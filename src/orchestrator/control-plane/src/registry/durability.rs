@@ -60,7 +60,7 @@ impl Registry {
         if required == WriteDurability::Quorum || !is_acknowledgment {
             return Ok((outcome?, WriteDurability::Quorum));
         }
-        match self.store.wait_for_remote_site().await {
+        match self.store.wait_for_remote_site(self.durability).await {
             Ok(reached) => Ok((outcome?, reached)),
             Err(error @ StoreError::Unconfirmed) => {
                 let result = outcome.err().map(|rejection| rejection.message);

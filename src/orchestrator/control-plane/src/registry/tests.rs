@@ -98,7 +98,10 @@ impl Store for MemoryStore {
         Ok(WriteDurability::Quorum)
     }
 
-    fn wait_for_remote_site(&self) -> BoxFuture<'static, Result<WriteDurability, StoreError>> {
+    fn wait_for_remote_site(
+        &self,
+        _: Option<WriteDurability>,
+    ) -> BoxFuture<'static, Result<WriteDurability, StoreError>> {
         Box::pin(ready(Err(StoreError::Unconfirmed)))
     }
 
