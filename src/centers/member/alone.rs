@@ -31,11 +31,14 @@ pub(super) async fn take(
     step: Step,
 ) -> Result<(), String> {
     let is_alone = || node.state().read().has_alarm(AlarmKind::Alone);
-    if let Some(tiebreaker) = tiebreaker.filter(|_| step != Step::Resume) {
-        let reading = tiebreaker.read(node.config().cluster_id).await?;
-        // A later leader swaps after this read, and so undoes or prevents this swap. And a leader without
-        // a quorum must leave the record to the other site.
-        commit(node, term, Command::Noop).await?;
+    let reading = match tiebreaker.filter(|_| step != Step::Resume) {
+        Some(tiebreaker) => Some((tiebreaker, tiebreaker.read(node.config().cluster_id).await?)),
+        None => None,
+    };
+    // A later leader swaps after that read, and so undoes or prevents this swap. And a leader without a
+    // quorum must leave nothing in the record or in its log that would prevent a promotion.
+    commit(node, term, Command::Noop).await?;
+    if let Some((tiebreaker, reading)) = reading {
         if step == Step::Attest && !is_alone() {
             let confirmed = tokio::time::timeout(CONFIRM_TIMEOUT, wait_not_promoted(node)).await;
             confirmed.map_err(|_| "the remote site has not confirmed the latest writes")?;

@@ -7,7 +7,7 @@ use super::{Recovery, api::ApiError};
 use crate::{
     centers::{
         member::alone,
-        protocol::{Action, ActionResult},
+        protocol::{Action, ActionResult, Grant},
         rules::tiebreaker::is_promoted,
     },
     config::{Url, member_id},
@@ -69,18 +69,20 @@ pub(super) async fn perform(recovery: &Recovery, action: Action) -> Result<Actio
 /// The operator vouches that the remote site is down, so a tiebreaker that gives no answer is passed over.
 async fn go_alone(recovery: &Recovery, node: &RaftNode) -> Result<(), ApiError> {
     let term = node.term();
-    if let Some(tiebreaker) = &recovery.tiebreaker
-        && let Ok(reading) = tiebreaker.read(node.config().cluster_id).await
-        && is_promoted(reading.grant.as_ref())
-    {
-        return Err(ApiError::conflict(format!(
-            "the tiebreaker has let the remote site take over; run 'tripod center failback' once it \
-             is reachable. If it is lost for good, restart the tiebreaker or delete its key {}",
-            tiebreaker.key
-        )));
-    }
     if !node.state().read().has_alarm(AlarmKind::Remote) {
         return Err(ApiError::conflict("the remote site confirms writes again"));
+    }
+    if let Some(tiebreaker) = &recovery.tiebreaker
+        && let Ok(reading) = tiebreaker.read(node.config().cluster_id).await
+    {
+        if is_promoted(reading.grant.as_ref()) {
+            return Err(ApiError::conflict(format!(
+                "the tiebreaker has let the remote site take over; run 'tripod center failback' once \
+                 it is reachable. If it is lost for good, restart the tiebreaker or delete its key {}",
+                tiebreaker.key
+            )));
+        }
+        tiebreaker.swap(reading, Grant::Alone).await.map_err(ApiError::unavailable)?;
     }
     alone::commit(node, term, Command::Alone(true)).await.map_err(ApiError::unavailable)
 }
