@@ -11,6 +11,7 @@ mod evidence;
 mod links;
 mod problem;
 mod rule;
+mod sites;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -23,7 +24,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
 use tripod_net::tls::CertificateStatus;
 use tripod_raft::SiteLoss;
-use tripod_storage::version::FormatVersion;
+use tripod_storage::{command::AlarmKind, version::FormatVersion};
 
 use self::view::View;
 pub use self::{
@@ -31,9 +32,13 @@ pub use self::{
     certificates::{CertificateWarning, EXPIRY_WARNING_S, OPERATOR_CERTIFICATE, TrustedCa},
     links::{Link, LinkState},
     problem::{Problem, ProblemKind},
+    sites::{Failover, SiteOutlook, SitesAssessment, SyncState, TiebreakerState, WritesAtRisk},
     upgrade::Upgrade,
 };
-use super::protocol::{Build, MemberReport};
+use super::{
+    protocol::{Build, MemberReport},
+    rules::proof::Expected,
+};
 use crate::config::CenterMember;
 
 /// Everything that an observer knows about a cluster.
@@ -49,8 +54,8 @@ pub struct Observations {
     pub format_version: Option<FormatVersion>,
     /// The members that the manifest makes learners, if there is a manifest.
     pub learners: Option<Vec<String>>,
-    /// The expected [`MemberReport::durability_settings`]. Empty if any will do.
-    pub durability_settings: Vec<String>,
+    /// The durability that the members should be configured with. Without settings, any will do.
+    pub durability: Expected,
     /// The expected [`MemberReport::election_timeout_ms`], on which the plan's RTO depends.
     pub election_timeout_ms: Option<u64>,
     /// Every expected member, in display order.
@@ -178,6 +183,8 @@ pub struct Assessment {
     pub primary_site: Option<String>,
     /// The promoted site, until failback.
     pub promoted_site: Option<String>,
+    /// Whether the sites are in sync, and what the loss of each would cost, if there are several.
+    pub sites: Option<SitesAssessment>,
     /// The name of the current epoch's leader.
     pub leader: Option<String>,
     /// The highest revision in the current epoch.
@@ -231,7 +238,8 @@ pub struct MemberAssessment {
     pub error: Option<String>,
 }
 
-/// The acknowledged writes that exist only at one site.
+/// The committed writes that exist only at one site. While the sites are [in sync](SyncState::InSync),
+/// only those that asked for `quorum` durability can have been acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SiteRpo {
@@ -259,20 +267,21 @@ pub fn assess(observations: &Observations) -> Assessment {
     } else {
         Health::Degraded
     };
-    let has_sites = view.at_remote_site().next().is_some();
+    let sites = sites::assess(&view);
     Assessment {
         cluster: observations.cluster.clone(),
         health,
         summary: summary(&view, health),
         epoch: view.epoch,
-        primary_site: has_sites.then(|| observations.primary_site.clone()),
+        primary_site: sites.is_some().then(|| observations.primary_site.clone()),
         promoted_site: view.promoted_site().map(str::to_owned),
         leader: view.leader.clone(),
         revision: view.raft().map(|raft| crate::Revision::new(raft.revision)),
         alarms: view.alarms().to_vec(),
         upgrade: upgrade::assess(&view),
         links: links::between_centers(&view),
-        rpo: rpo(&view),
+        rpo: rpo(&view, sites.as_ref()),
+        sites,
         next,
         trusted_cas: certificates::trusted_cas(observations),
         certificate_warnings: view.certificate_warnings,
@@ -282,24 +291,25 @@ pub fn assess(observations: &Observations) -> Assessment {
 }
 
 fn summary(view: &View<'_>, health: Health) -> String {
-    let has_alarm = |name: &str| view.alarms().iter().any(|alarm| alarm == name);
+    let stopping = [AlarmKind::NoSpace, AlarmKind::Corrupt, AlarmKind::Migrating];
     match (health, view.promoted_site()) {
         (Health::Healthy, _) => "All members are up and the cluster accepts writes.".into(),
         (Health::Degraded, _) if view.is_stalled() => {
             "The cluster has a leader, but its writes do not reach a quorum.".into()
         }
-        (Health::Degraded, Some(site)) => {
-            format!("Site {site} is promoted. It accepts quorum writes, but no site writes.")
-        }
-        (Health::Degraded, None)
-            if ["NOSPACE", "CORRUPT", "MIGRATING"].into_iter().any(has_alarm) =>
-        {
+        (Health::Degraded, _) if stopping.into_iter().any(|alarm| view.has_alarm(alarm)) => {
             "An alarm makes the cluster reject writes.".into()
         }
-        (Health::Degraded, None) if has_alarm("REMOTE") => {
-            "The cluster accepts quorum writes, but cannot confirm site writes.".into()
+        (Health::Degraded, Some(site)) => {
+            format!("Site {site} is promoted, and accepts writes without the other site.")
         }
-        (Health::Degraded, None) => "The cluster accepts writes, but needs attention.".into(),
+        (Health::Degraded, None) => match sites::state(view) {
+            SyncState::RefusingWrites => {
+                "The cluster refuses writes without the remote site.".into()
+            }
+            SyncState::Alone => "The cluster accepts writes alone, without the remote site.".into(),
+            _ => "The cluster accepts writes, but needs attention.".into(),
+        },
         (Health::Unavailable, _)
             if advice::missed_restore(view).iter().any(|report| report.is_leader()) =>
         {
@@ -310,7 +320,19 @@ fn summary(view: &View<'_>, health: Health) -> String {
     }
 }
 
-fn rpo(view: &View<'_>) -> Vec<SiteRpo> {
+fn rpo(view: &View<'_>, sites: Option<&SitesAssessment>) -> Vec<SiteRpo> {
+    let mut figures = unreplicated(view);
+    for figure in figures.iter_mut().filter(|figure| figure.writes != Some(0)) {
+        let mut outlooks = sites.into_iter().flat_map(|sites| &sites.if_lost);
+        if outlooks.any(|it| it.site == figure.site && it.at_risk == WritesAtRisk::Nothing) {
+            let prefix = "0 with the default durability; unacknowledged or at quorum: ";
+            figure.description.insert_str(0, prefix);
+        }
+    }
+    figures
+}
+
+fn unreplicated(view: &View<'_>) -> Vec<SiteRpo> {
     let Observations { primary_site, site_losses, time, .. } = view.observations;
     if view.leader.is_some() {
         return site_losses.iter().map(current_rpo).collect();

@@ -339,7 +339,7 @@ impl Coordinator {
             format_version: version_max.or(Some(tripod_storage::version::FORMAT_VERSION_MAX)),
             primary_site: current.primary_site().to_owned(),
             learners: Some(learners.map(|(_, member)| member.name.clone()).collect()),
-            durability_settings: rendered::durability_settings(self.manifest()),
+            durability: current.durability.clone(),
             election_timeout_ms: Some(rendered::election_timeout_ms(self.manifest())),
             hashes: self.hashes(&members).await.unwrap_or_default(),
             members,

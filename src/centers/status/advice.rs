@@ -1,20 +1,21 @@
 //! The advice of those rules of the [table](super::table) whose next command depends on the case.
 //!
-//! A suggestion never includes `--confirm` or `--accept-data-loss`, so that pasting it cannot lose
-//! data without a further question.
+//! A suggestion never includes `--confirm`, `--primary-is-down` or `--accept-data-loss`, so that
+//! pasting it cannot lose data without a further question.
 
 use serde::Serialize;
 
 use super::{
-    MemberState, Problem, ProblemKind,
+    Failover, MemberState, Problem, ProblemKind, SyncState,
     evidence::{in_state, lost_data, unexpected_members},
+    sites,
     view::View,
 };
 use crate::centers::{
     protocol::{MemberReport, Phase},
     rules::{
         durability::majority,
-        promotion::{Shortfall, Sites, check_remote},
+        promotion::{check_remote, resumable_decision},
         switchover::may_promote_primary,
     },
 };
@@ -178,7 +179,17 @@ pub(super) fn clear_alarm(view: &View<'_>, case: &Case<'_>) -> Option<NextStep> 
     }
     let reason = "Compact the history, delete keys or raise --quota-backend-bytes. Then clear the \
                   alarm.";
-    is_active("NOSPACE").then(|| step(reason, "tripod ctl alarm disarm"))
+    is_active("NOSPACE").then(|| step(reason, "tripod ctl alarm disarm")).or_else(|| go_alone(view))
+}
+
+/// A remote site that runs could be promoted, so it is the link to it that must be repaired.
+fn go_alone(view: &View<'_>) -> Option<NextStep> {
+    let running = view.at_remote_site().filter(|member| member.state != MemberState::Unreachable);
+    let is_down = running.count() < majority(view.sites().remote_members);
+    let reason = "Check the remote site, and bring it back if you can. Only if it is down, and \
+                  has not been promoted, go on without it.";
+    (is_down && sites::state(view) == SyncState::RefusingWrites)
+        .then(|| step(reason, center_command(view, "go-alone")))
 }
 
 pub(super) fn fail_back(view: &View<'_>, case: &Case<'_>) -> NextStep {
@@ -222,24 +233,38 @@ pub(super) fn restore_quorum(view: &View<'_>) -> NextStep {
         return stop(view, &outdated);
     }
     let is_own = |state| !matches!(state, MemberState::Unreachable | MemberState::Foreign);
+    let (site, is_spread) =
+        (&view.observations.primary_site, view.observations.durability.is_spread);
+    let (is_lost, is_pending) = (view.is_primary_site_lost(), view.pending_epoch().is_some());
     let remote_center = view.at_remote_site().find(|member| is_own(member.state));
+    let remote_center = remote_center.filter(|_| !is_spread || is_lost || is_pending);
+    let (failover, _, cost) = sites::cost(view, site);
     let promote =
         remote_center.map(|member| center_command(view, &format!("promote {}", member.center)));
     let remote_members = view.at_remote_site().count();
-    let confirming = view.reachable().filter(|(member, report)| {
-        member.site != view.observations.primary_site && is_own(member.state) && report.has_data
-    });
+    let confirming = view
+        .reachable()
+        .filter(|(member, report)| member.site != *site && is_own(member.state) && report.has_data);
     // Whether every majority that could have decided a promotion has a member that would say so.
     let has_witness = confirming.count() + majority(remote_members) > remote_members;
     let is_gated = !view.names(MemberState::Waiting).is_empty()
         && view.names(MemberState::Fenced).is_empty()
         && !has_witness;
     match promote {
-        Some(command) if view.pending_epoch().is_some() => {
-            end_promotion(view, command, has_witness)
+        Some(_) if is_lost && failover == Failover::Automatic && view.promoted_site().is_none() => {
+            let reason = format!(
+                "Unless site {site} is only partitioned from here, the remote site takes over by \
+                 itself. {cost} If it has not within a minute, its members log the cause. Check again."
+            );
+            step(reason, center_command(view, "status"))
         }
-        Some(command) if view.is_primary_site_lost() && view.promoted_site().is_none() => {
-            step(promotion_reason(view), command)
+        Some(command) if is_pending => end_promotion(view, command, has_witness),
+        Some(command) if is_lost && view.promoted_site().is_none() => {
+            let reason = format!(
+                "If site {site} is down, and not just partitioned from here, promote the remote \
+                 site. {cost}"
+            );
+            step(reason, command)
         }
         _ if is_gated => step(
             "Restore the link to the remote site. Only if you are certain that it has not been \
@@ -291,7 +316,16 @@ fn end_promotion(view: &View<'_>, promote: String, has_witness: bool) -> NextSte
         return stop(view, &foreign);
     }
     let resume = "Unless the promotion is still running, resume it.";
-    let Err(shortfall) = check_promotion(view) else { return step(resume, promote) };
+    let reports: Vec<MemberReport> = view.own_reports().cloned().collect();
+    let Err(shortfall) = check_remote(view.sites(), &reports) else {
+        let (failover, _, cost) = sites::promotion(view, &reports);
+        let needs_no_flag = matches!(failover, Failover::Automatic | Failover::Promote)
+            || resumable_decision(view.sites(), &reports).is_some();
+        return step(
+            if needs_no_flag { resume.to_owned() } else { format!("{resume} {cost}") },
+            promote,
+        );
+    };
     if view.reachable().count() < view.members.len() {
         let mut reason = format!("{resume} Even site writes may be lost, because {shortfall}.");
         let unreachable = view.names(MemberState::Unreachable).join(", ");
@@ -353,26 +387,4 @@ fn needs_fenced_voters(view: &View<'_>) -> bool {
     }
     let unfenced = intact().filter(|it| !it.is_fenced() && voters.contains(&it.member_id));
     unfenced.count() < majority(voters.len())
-}
-
-/// Returns why `promote` would refuse to run without accepting the loss of data.
-fn check_promotion(view: &View<'_>) -> Result<(), Shortfall> {
-    let site = &view.observations.primary_site;
-    let sites = Sites { primary: site, remote_members: view.at_remote_site().count() };
-    let own = view.reachable().filter(|(member, _)| member.state != MemberState::Foreign);
-    let reports: Vec<MemberReport> = own.map(|(_, report)| report.clone()).collect();
-    check_remote(sites, &reports)
-}
-
-fn promotion_reason(view: &View<'_>) -> String {
-    let site = &view.observations.primary_site;
-    let cost = match check_promotion(view) {
-        Ok(()) => {
-            "Confirmed site writes are kept; an unknown number of quorum writes is lost.".into()
-        }
-        Err(shortfall) => format!("Even site writes may be lost, because {shortfall}."),
-    };
-    format!(
-        "If site {site} is down, and not just partitioned from here, promote the remote site. {cost}"
-    )
 }

@@ -2,9 +2,14 @@
 //!
 //! A function returns the members or other details that a finding names, or nothing if all is well.
 
+use std::collections::BTreeMap;
+
+use tripod_storage::command::AlarmKind;
+
 use super::{
-    MemberState,
+    MemberState, SyncState, TiebreakerState,
     links::{self, LinkState},
+    sites,
     view::View,
 };
 use crate::centers::protocol::{MemberReport, RaftReport, USAGE_PERCENT_MAX};
@@ -67,10 +72,27 @@ pub(super) fn incomplete_ack_set(view: &View<'_>) -> Vec<String> {
     // Without the recovery API, a member reports neither its cluster nor the ack set.
     let is_known = view.reports().all(|report| !report.cluster.is_empty());
     let ack_set = view.raft().map(|raft| &raft.ack_set).filter(|ids| is_known || !ids.is_empty());
-    let Some(ack_set) = ack_set else { return Vec::new() };
+    let Some(ack_set) = ack_set.filter(|_| !view.observations.durability.is_spread) else {
+        return Vec::new();
+    };
     let confirming = view.replicas(ack_set);
     let names = view.at_remote_site().map(|member| member.name.clone());
     names.filter(|name| !confirming.contains(name)).collect()
+}
+
+/// Returns the members that cannot use the tiebreaker, grouped by the cause.
+pub(super) fn without_tiebreaker(view: &View<'_>) -> Vec<String> {
+    let mut causes: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for report in view.own_reports() {
+        if let Some(error) = report.tiebreaker.as_ref().and_then(|it| it.error.as_deref()) {
+            causes.entry(error).or_default().push(&report.name);
+        }
+    }
+    causes.into_iter().map(|(cause, names)| format!("{} ({cause})", names.join(", "))).collect()
+}
+
+pub(super) fn unattested(view: &View<'_>) -> Vec<String> {
+    when(sites::tiebreaker(view).is_some_and(|state| state != TiebreakerState::InSync))
 }
 
 /// Returns the members that accept writes which the current cluster will never have.
@@ -140,8 +162,11 @@ pub(super) fn failed_peer_links(view: &View<'_>) -> Vec<String> {
 
 pub(super) fn other_settings(view: &View<'_>) -> Vec<String> {
     let differences = view.reachable().flat_map(|(member, report)| {
-        let lines = report.durability_settings.iter().zip(&view.observations.durability_settings);
-        let differing = lines.filter(|(line, expected)| line != expected);
+        let (own, wanted) = (&report.durability_settings, &view.observations.durability.settings);
+        let differing = own.iter().filter(|line| !wanted.is_empty() && !wanted.contains(line));
+        let differing = differing.map(|line| format!("{} has '{line}'", member.name));
+        let missing = wanted.iter().skip(own.len()).filter(|_| !own.is_empty());
+        let missing = missing.map(|line| format!("{} lacks '{line}'", member.name));
         let timeouts = report.election_timeout_ms.zip(view.observations.election_timeout_ms);
         let timeout = timeouts.filter(|(ms, expected)| ms != expected).map(|(ms, expected)| {
             format!("{} has 'election-timeout: {ms}' instead of {expected}", member.name)
@@ -151,8 +176,7 @@ pub(super) fn other_settings(view: &View<'_>) -> Vec<String> {
         let fence = is_unsupervised.then(|| {
             format!("{} has no 'center-members', so a promotion cannot fence it", member.name)
         });
-        let durability = differing.map(|(line, _)| format!("{} has '{line}'", member.name));
-        durability.chain(timeout).chain(fence)
+        differing.chain(missing).chain(timeout).chain(fence).collect::<Vec<_>>()
     });
     differences.collect()
 }
@@ -247,12 +271,12 @@ pub(super) fn failed_links(view: &View<'_>) -> Vec<String> {
 
 /// Returns each alarm with its meaning.
 pub(super) fn alarms(view: &View<'_>) -> Vec<String> {
-    let is_remote_lost = view.at_remote_site().next().is_some()
-        && view.at_remote_site().all(|member| member.state == MemberState::Unreachable);
     let meaning = |alarm: &str| match alarm {
-        "REMOTE" if is_remote_lost => {
-            ": the remote site is not confirming writes. If it has been promoted, the writes \
-             accepted here will be lost"
+        "ALONE" => {
+            ": new writes exist only at the primary site, until the remote site has caught up"
+        }
+        "REMOTE" if sites::state(view) == SyncState::RefusingWrites => {
+            ": the remote site is not confirming writes, so they are refused"
         }
         "REMOTE" => ": the remote site is not confirming writes",
         "BACKUP" => ": the newest verified backup is too old",
@@ -261,6 +285,11 @@ pub(super) fn alarms(view: &View<'_>) -> Vec<String> {
         "CORRUPT" => ": a member's data is corrupt, or differs from that of the others",
         _ => " is active",
     };
-    let alarms = view.alarms().iter().filter(|alarm| *alarm != "PROMOTED");
+    let has_own_problem = |alarm: &str| match alarm {
+        "REMOTE" => view.has_alarm(AlarmKind::Alone),
+        "TIEBREAKER" => !without_tiebreaker(view).is_empty(),
+        _ => alarm == "PROMOTED",
+    };
+    let alarms = view.alarms().iter().filter(|alarm| !has_own_problem(alarm));
     alarms.map(|alarm| format!("{alarm}{}", meaning(alarm))).collect()
 }

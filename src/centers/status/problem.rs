@@ -57,6 +57,8 @@ pub enum ProblemKind {
     /// Members reach each other's client ports, but not their peer ports, or only with connections
     /// that keep breaking.
     PeerLink,
+    /// Members cannot use the tiebreaker, or it has not recorded that the sites are in sync.
+    Tiebreaker,
     /// A switchover has started, but has not finished.
     IncompleteSwitchover,
     /// Members have less than 256 MiB of free disk space, and stop once it runs out.

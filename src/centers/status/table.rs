@@ -47,7 +47,7 @@ static STORE: &[Rule] = &[
             all(Kind::NoLeader, "Site {} is unreachable, and the remaining members have no quorum.", evidence::lost_site),
             all(Kind::NoLeader, "No reachable member is in contact with a quorum.", |view| when(view.leader.is_none() && !view.is_primary_site_lost())),
         ],
-        advice: Choose("Bring members back, promote the remote site, or [restore](runbooks/restore.md).", |view, _| Some(advice::restore_quorum(view))),
+        advice: Choose("Bring members back, promote the remote site unless it takes over by itself, or [restore](runbooks/restore.md).", |view, _| Some(advice::restore_quorum(view))),
     },
     Rule {
         meaning: "The leader has a quorum, but has not committed a write for four seconds.",
@@ -74,9 +74,9 @@ static STORE: &[Rule] = &[
         advice: Choose("Fail back once the primary site is reachable.", |view, case| Some(advice::fail_back(view, case))),
     },
     Rule {
-        meaning: "An alarm such as `REMOTE` or `NOSPACE` is active.",
+        meaning: "An alarm such as `ALONE`, `REMOTE` or `NOSPACE` is active.",
         findings: &[each(Kind::Alarm, "Alarm {}.", evidence::alarms)],
-        advice: Choose("Remove its cause.", advice::clear_alarm),
+        advice: Choose("Remove its cause. If writes are refused and the remote site is down, `tripod center go-alone`.", advice::clear_alarm),
     },
     Rule {
         meaning: "Members are in this state. One that stays `starting` may keep restarting.",
@@ -117,7 +117,7 @@ static STORE: &[Rule] = &[
         advice: Choose("Remove a member that the manifest lacks, or else fail back.", |view, _| Some(advice::restore_layout(view))),
     },
     Rule {
-        meaning: "A member's `default-durability`, `when-site-lost` or `election-timeout` differs from the manifest, or it lacks `center-members` and cannot be fenced. Other settings are not compared.",
+        meaning: "A member's `default-durability`, `when-site-lost`, `tiebreaker` or `election-timeout` differs from the manifest, or it lacks `center-members` and cannot be fenced. Other settings are not compared.",
         findings: &[all(Kind::Settings, "Settings differ from the manifest or between members: {}.", evidence::other_settings)],
         advice: Run("Install the rendered configuration where it is outdated, and restart one member at a time.", "systemctl restart tripod"),
     },
@@ -139,6 +139,14 @@ static STORE: &[Rule] = &[
         meaning: "A peer port is unreachable, or its connections keep breaking.",
         findings: &[all(Kind::PeerLink, "Requests to the peer port fail: {}.", evidence::failed_peer_links)],
         advice: Center("Open the peer port in both directions, check the MTU, or find what resets its connections; the members' logs give the errors. Then check again.", "status"),
+    },
+    Rule {
+        meaning: "A member cannot use the tiebreaker, or its record is not current, as for a moment after a start. The loss of a site may then need an operator.",
+        findings: &[
+            all(Kind::Tiebreaker, "The tiebreaker cannot be used by {}.", evidence::without_tiebreaker),
+            unexplained(Kind::Tiebreaker, "The tiebreaker has not yet recorded that the sites are in sync.", evidence::unattested),
+        ],
+        advice: Center("If this persists, check the tiebreaker's machine, its service and the links to it. Then check again.", "status"),
     },
     Rule {
         meaning: "A switchover has started, but has not finished.",

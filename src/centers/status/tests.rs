@@ -1,5 +1,7 @@
 //! Assesses the example deployment in each phase of an incident.
 
+mod sites;
+
 use std::time::Duration;
 
 use tripod_raft::ReplicationLag;
@@ -506,9 +508,11 @@ fn names_slow_and_lagging_members_and_a_changed_layout() {
     };
     let settings =
         |level| tripod_common::durability::settings(level, crate::WhenSiteLost::Fail, "");
-    let outdated =
-        Observations { durability_settings: settings(crate::Durability::Site), ..healthy() }
-            .edit("p2", |report| report.durability_settings = settings(crate::Durability::Quorum));
+    let outdated = Observations {
+        durability: Expected { settings: settings(crate::Durability::Site), ..Expected::default() },
+        ..healthy()
+    }
+    .edit("p2", |report| report.durability_settings = settings(crate::Durability::Quorum));
     // The other members report no timeout.
     let timeout = |ms| {
         Observations { election_timeout_ms: Some(1_000), ..healthy() }

@@ -1,9 +1,14 @@
 //! Decides which reports describe the current cluster, and derives each member's state.
 
+use tripod_storage::command::AlarmKind;
+
 use super::{
     CertificateWarning, MemberAssessment, MemberState, Observation, Observations, certificates,
 };
-use crate::centers::protocol::{MemberReport, Phase, Primary, RaftReport};
+use crate::centers::{
+    protocol::{MemberReport, Phase, Primary, RaftReport},
+    rules::promotion::Sites,
+};
 
 /// The observations, and the conclusions that the rest of the assessment builds on.
 pub(super) struct View<'a> {
@@ -138,14 +143,15 @@ impl<'a> View<'a> {
 
     fn state(&self, name: &str, report: &MemberReport, is_learner: bool) -> MemberState {
         let is_leader = self.leader.as_deref() == Some(name);
-        let has_one_site = self.observations.members.iter().all(|it| it.site == report.site);
+        let is_unguarded = self.observations.durability.is_spread
+            || self.observations.members.iter().all(|it| it.site == report.site);
         match report.phase {
             _ if self.is_foreign(report) => MemberState::Foreign,
             _ if report.has_lost_data => MemberState::Starting,
             _ if report.is_fenced() => MemberState::Fenced,
             Phase::Fenced => MemberState::Fenced,
-            // With one site, an empty member only waits for its first polls.
-            Phase::Waiting if report.join_error.is_some() || has_one_site => MemberState::Starting,
+            // Without a remote site, an empty member only waits for its first polls.
+            Phase::Waiting if report.join_error.is_some() || is_unguarded => MemberState::Starting,
             Phase::Waiting => MemberState::Waiting,
             _ if Some(report.epoch) < self.epoch => MemberState::StaleEpoch,
             Phase::Starting => MemberState::Starting,
@@ -168,6 +174,10 @@ impl<'a> View<'a> {
         self.raft().map_or(&[], |raft| &raft.alarms)
     }
 
+    pub(super) fn has_alarm(&self, alarm: AlarmKind) -> bool {
+        self.raft().is_some_and(|raft| raft.has_alarm(alarm))
+    }
+
     pub(super) fn promoted_site(&self) -> Option<&'a str> {
         self.raft()?.promoted_site()
     }
@@ -181,6 +191,12 @@ impl<'a> View<'a> {
     pub(super) fn reachable(&self) -> impl Iterator<Item = (&MemberAssessment, &'a MemberReport)> {
         let members = self.members.iter().zip(&self.observations.members);
         members.filter_map(|(member, observed)| Some((member, observed.report.as_ref()?)))
+    }
+
+    /// Returns the reports of the reachable members that are not foreign.
+    pub(super) fn own_reports(&self) -> impl Iterator<Item = &'a MemberReport> {
+        let own = self.reachable().filter(|(member, _)| member.state != MemberState::Foreign);
+        own.map(|(_, report)| report)
     }
 
     /// Asks the members themselves too, because a very slow one does not answer the leader's probes.
@@ -224,10 +240,29 @@ impl<'a> View<'a> {
         self.members.iter().filter(move |member| !primary.is_empty() && member.site != *primary)
     }
 
-    /// Returns whether a remote member is reachable, and nothing reaches the primary site.
+    pub(super) fn sites(&self) -> Sites<'a> {
+        let primary = &self.observations.primary_site;
+        Sites { primary, remote_members: self.at_remote_site().count() }
+    }
+
+    /// Returns each site once, the primary one first.
+    pub(super) fn site_names(&self) -> Vec<&str> {
+        let mut names: Vec<&str> = self.members.iter().map(|it| it.site.as_str()).collect();
+        names.sort_by_key(|name| (*name != self.observations.primary_site, *name));
+        names.dedup();
+        names
+    }
+
+    /// Returns whether a remote member is reachable, and nothing reaches the primary site. Where the
+    /// others can go on without that site, another one must be unreachable too.
     pub(super) fn is_primary_site_lost(&self) -> bool {
-        let is_unreachable = |member: &MemberAssessment| member.state == MemberState::Unreachable;
-        self.at_primary_site().all(is_unreachable) && !self.at_remote_site().all(is_unreachable)
+        let is_lost = |site: &str| {
+            self.members.iter().all(|it| it.site != site || it.state == MemberState::Unreachable)
+        };
+        let lost = self.site_names().into_iter().filter(|site| is_lost(site)).count();
+        is_lost(&self.observations.primary_site)
+            && self.at_remote_site().any(|member| member.state != MemberState::Unreachable)
+            && (!self.observations.durability.is_spread || lost > 1)
     }
 
     /// Returns whether there is a leader, and it cannot commit.
@@ -237,11 +272,10 @@ impl<'a> View<'a> {
 
     /// Returns the epoch that members have promised but not started serving, if any.
     pub(super) fn pending_epoch(&self) -> Option<u64> {
-        let own = self.reachable().filter(|(member, _)| member.state != MemberState::Foreign);
-        let pending = own.filter(|(_, report)| {
+        let pending = self.own_reports().filter(|report| {
             let decided = report.decision.as_ref().map(|decision| decision.epoch);
             Some(report.fenced_epoch) > self.epoch || self.leader.is_none() && decided == self.epoch
         });
-        pending.map(|(_, report)| report.fenced_epoch).max()
+        pending.map(|report| report.fenced_epoch).max()
     }
 }

@@ -88,6 +88,11 @@ fn format(assessment: &Assessment) -> String {
         format!("RPO if site {} {event}: {}", rpo.site, rpo.description)
     });
     let primary = assessment.primary_site.iter().map(|site| format!("Primary site: {site}"));
+    let sites = assessment.sites.iter().flat_map(|sites| {
+        let lost = sites.if_lost.iter();
+        let lost = lost.map(|it| format!("If site {} is lost: {}", it.site, it.description));
+        std::iter::once(sites.description.clone()).chain(lost)
+    });
     let problems = problems.iter().map(|problem| format!("- {}", problem.message));
     let next =
         assessment.next.iter().map(|next| format!("Next: {}\n  {}", next.reason, next.command));
@@ -98,6 +103,7 @@ fn format(assessment: &Assessment) -> String {
         )],
         vec![output::table(&headings, &members.iter().map(row).collect::<Vec<_>>())],
         primary.chain(links).chain(rpo).chain(restart::describe(&assessment.upgrade)).collect(),
+        sites.collect(),
         problems.chain(members.iter().filter_map(explain)).collect(),
         expiry::format(assessment),
         next.collect(),
