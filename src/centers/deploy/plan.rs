@@ -1,8 +1,8 @@
 //! Predicts the RTO and RPO of each failure before the cluster is deployed.
 //!
 //! The plan enumerates every single fault and every pair of faults, and applies Raft's election and
-//! commit rules and the leader [`preference`](crate::centers::rules::preference). `tripod center drill` measures
-//! the same figures on a running cluster.
+//! commit rules, the leader [`preference`](crate::centers::rules::preference) and the rules of the
+//! [`tiebreaker`](crate::centers::rules::tiebreaker). `tripod center drill` measures the same figures on a running cluster.
 //!
 //! Disk latency and clients inside a failed center are not modeled.
 
@@ -51,7 +51,8 @@ pub struct Plan {
     pub rows: Vec<Row>,
     /// A note on site-durable writes, if there are several sites.
     pub site_writes: Option<String>,
-    /// Promotion, partition and cold start of the primary site, if there are several sites.
+    /// Promotion, partition and cold start of the primary site, unless there is no other site, or
+    /// Raft alone survives the loss of any.
     pub site_recovery: Option<SiteRecovery>,
 }
 
@@ -69,11 +70,11 @@ pub struct Row {
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Outcome {
-    /// The leader, or `None` if quorum is lost.
+    /// The leader, or `None` if quorum is lost and no site takes over by itself.
     pub leader: Option<Leader>,
     /// RTO: the minimum and maximum write downtime in milliseconds, which is zero if the leader is
-    /// unchanged. `None` if writes stop until the fault is repaired, because quorum or a required
-    /// remote site is lost.
+    /// unchanged and need not give up on the remote site. `None` if writes stop until a repair or a
+    /// command, because quorum or a required remote site is lost.
     pub rto_ms: Option<(f64, f64)>,
     /// RPO: the acknowledged writes that may be lost.
     #[serde(rename = "lost")]
@@ -91,7 +92,8 @@ pub struct Leader {
     pub member: String,
     /// The leader's center.
     pub center: String,
-    /// Network latency of a write in milliseconds, for a client next to the leader.
+    /// Network latency of a write with the default durability in milliseconds, for a client next to
+    /// the leader.
     pub write_ms: f64,
 }
 
@@ -178,25 +180,33 @@ impl Plan {
     }
 }
 
-/// Describes site-durable writes. The rows describe quorum writes.
+/// Describes site-durable writes. The rows describe writes with the default durability.
 fn site_writes(manifest: &Manifest, baseline: &Outcome) -> String {
-    let quorum_ms = baseline.leader.as_ref().map_or(0.0, |leader| leader.write_ms);
-    let write_ms = quorum_ms.max(manifest.round_trips().between_sites);
+    let default_ms = baseline.leader.as_ref().map_or(0.0, |leader| leader.write_ms);
+    let time = text::format_ms(default_ms.max(manifest.round_trips().between_sites));
+    if manifest.is_spread() {
+        return format!(
+            "Every quorum spans two sites, so all writes take {time} and survive the loss of any one \
+             site, without a tiebreaker or a command."
+        );
+    }
+    let is_default = manifest.durability() == Durability::Site;
     let behavior = match manifest.when_site_lost {
         WhenSiteLost::Fail => "they fail",
         WhenSiteLost::Block => "they wait",
-        WhenSiteLost::FallBack => "they fall back to quorum durability",
+        WhenSiteLost::FallBack => "the cluster goes on alone, and raises the ALONE alarm",
     };
-    let subject = match manifest.durability() {
-        Durability::Site => {
-            "All writes also wait for the remote site (durability: site). They take"
-        }
-        _ => "Site-durable writes (tripod-durability: site) take",
+    let subject = match is_default {
+        true => "By default, writes wait for the remote site (durability: site). They take",
+        false => "Site-durable writes (tripod-durability: site) take",
     };
-    let time = text::format_ms(write_ms);
+    let command = match manifest.requires_remote_quorum() {
+        true => ", unless you run 'tripod center go-alone'",
+        false => "",
+    };
     format!(
         "{subject} {time} and are persisted at both sites. While the remote site is \
-         unavailable, {behavior}."
+         unavailable, {behavior}{command}."
     )
 }
 
@@ -206,48 +216,45 @@ fn outcome(manifest: &Manifest, before: &Topology, degraded: &Topology) -> Outco
     let leader =
         baseline.filter(|&baseline| degraded.can_lead(baseline)).or_else(|| degraded.best_leader());
     let Some(elected) = leader else {
-        return Outcome {
+        return takeover(manifest, degraded).unwrap_or_else(|| Outcome {
             leader: None,
             rto_ms: None,
             data_loss: data_loss(manifest, before, degraded),
             fault_tolerance: 0,
-        };
+        });
     };
+    let has_remote_site = manifest.sites().len() > 1 && !manifest.is_spread();
     let can_confirm = |leader| {
-        manifest.has_remote_quorum_without(|_, member| !degraded.reaches(leader, &member.name))
+        !has_remote_site
+            || degraded.reaches_other_site(leader)
+                && manifest.has_remote_quorum_without(|_, it| !degraded.reaches(leader, &it.name))
     };
     // A leader that cannot reach the remote site transfers leadership to a voter that can.
-    let index = recovery::primary_site(manifest)
+    let index = Some(manifest.primary_site())
         .filter(|_| !can_confirm(elected))
         .and_then(|site| degraded.best_leader_at(site, can_confirm))
         .unwrap_or(elected);
-    let write_ms = degraded.write_ms(index).unwrap_or_default();
-    let mut rto_ms = if leader == baseline {
-        (0.0, 0.0)
+    let policy = manifest.policy();
+    let waits = has_remote_site && policy.default == Durability::Site;
+    let may_go_alone = policy.falls_back() && policy.has_tiebreaker == degraded.has_tiebreaker;
+    let election =
+        if leader == baseline { (0.0, 0.0) } else { election_ms(manifest, degraded, index) };
+    let pause = if waits && may_go_alone && !can_confirm(elected) {
+        recovery::go_alone_ms(manifest)
+    } else if index != elected {
+        link_failover_ms(manifest, waits)
     } else {
-        let timeout = rendered::election_timeout_ms(manifest) as f64;
-        // Forwarded proposals wait briefly for the new leader, and the most distant member must
-        // connect to it.
-        let forwarded = timeout * FAILOVER_GRACE + CONNECT_ROUNDS * degraded.farthest_ms(index);
-        (timeout, timeout * ELECTION_TIMEOUTS_MAX + ELECTION_ROUNDS * write_ms + forwarded)
+        (0.0, 0.0)
     };
-    if index != elected {
-        let (min, max) = link_failover_ms(manifest);
-        rto_ms = (rto_ms.0 + min, rto_ms.1 + max);
-    }
-    let (center, member) =
-        manifest.members().nth(index).expect("the topology has the manifest's members");
-    let (member, center) = (member.name.clone(), center.name.clone());
-    let outcome = Outcome {
-        leader: Some(Leader { member, center, write_ms }),
-        rto_ms: Some(rto_ms),
-        data_loss: DataLoss::Nothing,
-        fault_tolerance: degraded.fault_tolerance(),
-    };
-    if !manifest.requires_remote_quorum() {
+    let rto_ms = (election.0 + pause.0, election.1 + pause.1);
+    let floor_ms =
+        if waits && can_confirm(index) { manifest.round_trips().between_sites } else { 0.0 };
+    let outcome = led_by(manifest, degraded, index, floor_ms, rto_ms);
+    if !waits || may_go_alone {
         return outcome;
     }
-    match manifest.remote_fault_tolerance(|_, member| !degraded.reaches(index, &member.name)) {
+    let tolerance = manifest.remote_fault_tolerance(|_, it| !degraded.reaches(index, &it.name));
+    match tolerance.filter(|_| can_confirm(index)) {
         Some(tolerance) => {
             Outcome { fault_tolerance: outcome.fault_tolerance.min(tolerance), ..outcome }
         }
@@ -261,11 +268,55 @@ fn outcome(manifest: &Manifest, before: &Topology, degraded: &Topology) -> Outco
     }
 }
 
+/// Returns the outcome in which member `index` leads, and a write takes at least `floor_ms`.
+fn led_by(
+    manifest: &Manifest,
+    topology: &Topology,
+    index: usize,
+    floor_ms: f64,
+    rto_ms: (f64, f64),
+) -> Outcome {
+    let (center, member) =
+        manifest.members().nth(index).expect("the topology has the manifest's members");
+    let write_ms = topology.write_ms(index).unwrap_or_default().max(floor_ms);
+    Outcome {
+        leader: Some(Leader { member: member.name.clone(), center: center.name.clone(), write_ms }),
+        rto_ms: Some(rto_ms),
+        data_loss: DataLoss::Nothing,
+        fault_tolerance: topology.fault_tolerance(),
+    }
+}
+
+/// Returns the outcome if the tiebreaker lets the remote site replace a lost quorum.
+fn takeover(manifest: &Manifest, degraded: &Topology) -> Option<Outcome> {
+    if !degraded.has_tiebreaker {
+        return None;
+    }
+    let promoted = degraded.promoted(manifest.primary_site());
+    let index = promoted.best_leader().filter(|&index| {
+        manifest.has_remote_quorum_without(|_, member| !degraded.reaches(index, &member.name))
+    })?;
+    let (min, max) = recovery::takeover_ms(manifest, degraded.reaches_other_site(index))?;
+    // As much time as for the election is allowed for the fence and the start of the new epoch.
+    let (_, election) = election_ms(manifest, &promoted, index);
+    Some(led_by(manifest, &promoted, index, 0.0, (min, max + 2.0 * election)))
+}
+
+/// Returns the minimum and maximum write downtime, in milliseconds, until member `index` is elected.
+fn election_ms(manifest: &Manifest, topology: &Topology, index: usize) -> (f64, f64) {
+    let timeout = rendered::election_timeout_ms(manifest) as f64;
+    let rounds = ELECTION_ROUNDS * topology.write_ms(index).unwrap_or_default();
+    // Forwarded proposals wait briefly for the new leader, and the most distant member must
+    // connect to it.
+    let forwarded = timeout * FAILOVER_GRACE + CONNECT_ROUNDS * topology.farthest_ms(index);
+    (timeout, timeout * ELECTION_TIMEOUTS_MAX + rounds + forwarded)
+}
+
 /// Returns the minimum and maximum write downtime, in milliseconds, when the leader loses its link
-/// to the remote site and another voter takes over.
-fn link_failover_ms(manifest: &Manifest) -> (f64, f64) {
+/// to the remote site and another voter takes over. `waits` is whether writes wait for that site.
+fn link_failover_ms(manifest: &Manifest, waits: bool) -> (f64, f64) {
     let (min, max) = Plan::leader_transfer_ms(manifest);
-    if !manifest.requires_remote_quorum() {
+    if !waits {
         return (min, max);
     }
     // Site-durable writes also wait for the detection: one missed election timeout, a check
@@ -306,10 +357,25 @@ mod tests {
         Fault::Lost(FailureDomain::Center(name.to_owned()))
     }
 
+    fn site(name: &str) -> Fault {
+        Fault::Lost(FailureDomain::Site(name.to_owned()))
+    }
+
+    fn example_with(extra: &str) -> Manifest {
+        Manifest::parse(&format!("{EXAMPLE}{extra}\n")).unwrap()
+    }
+
+    const TIEBREAKER: &str = "tiebreaker: { address: 10.81.4.1 }";
+
+    /// Returns the cells for the write latency, the RTO and the RPO.
+    fn cost(manifest: &Manifest, faults: &[Fault]) -> String {
+        text::cells("", &Plan::simulate(manifest, faults))[2..5].join(" | ")
+    }
+
     /// Builds a manifest with this many voters in the production, recovery and remote centers.
     fn layout(voters: [usize; 3]) -> Manifest {
         let roles = [("production", "a"), ("local-recovery", "a"), ("remote-recovery", "b")];
-        let mut text = "cluster: c\ncenters:\n".to_owned();
+        let mut text = "cluster: c\ndurability: quorum\ncenters:\n".to_owned();
         for (index, (role, site)) in
             roles.iter().enumerate().filter(|(index, _)| voters[*index] > 0)
         {
@@ -392,8 +458,8 @@ mod tests {
         };
         let r1 = Fault::Lost(FailureDomain::Member("r1".to_owned()));
         assert_eq!(rto("durability: site\n", &r1), None, "both remote members must acknowledge");
-        assert_eq!(rto("durability: site\nwhen-site-lost: fall-back\n", &r1), Some((0.0, 0.0)));
-        assert_eq!(rto("", &r1), Some((0.0, 0.0)));
+        assert_eq!(rto("", &r1), Some((2_150.0, 3_500.0)), "the cluster goes on alone");
+        assert_eq!(rto("durability: quorum\n", &r1), Some((0.0, 0.0)));
         let full = Plan::new(&Manifest::parse(&format!("{EXAMPLE}durability: site\n")).unwrap());
         assert_eq!(
             full.baseline.fault_tolerance, 1,
@@ -404,10 +470,12 @@ mod tests {
     #[test]
     fn reports_rpo_of_site_failure() {
         let plan = Plan::new(&example());
-        let site = |name: &str| Fault::Lost(FailureDomain::Site(name.to_owned()));
         let first = &plan.row(&[site("shanghai")]).unwrap().outcome;
         assert_eq!((&first.leader, first.rto_ms), (&None, None));
-        let promotion = |site| DataLoss::Promotion(PromotionRpo { site, quorum: Rpo::UnknownTail });
+        let promotion = |site| {
+            let default = if site == Rpo::Zero { Rpo::UnlessAlone } else { site };
+            DataLoss::Promotion(PromotionRpo { default, site, quorum: Rpo::UnknownTail })
+        };
         assert_eq!(first.data_loss, promotion(Rpo::Zero));
         let without = |members: &[&str]| {
             let members = members.iter().map(|name| FailureDomain::Member((*name).to_owned()));
@@ -435,23 +503,96 @@ mod tests {
     }
 
     #[test]
-    fn every_format_shows_promotion_partition_and_cold_start() {
-        let plan = Plan::new(&example());
-        let text = plan.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
-        for output in [text, plan.to_html(&example())] {
-            for expected in [
-                "site writes: 0; quorum: unknown",
-                "'tripod center promote remote'",
-                "can still accept quorum writes, even after a promotion, but never site writes",
-                "waits until 2 of the 3 remote members",
-                "'tripod center start --without-remote'",
-            ] {
-                assert!(output.contains(expected), "{expected}: {output}");
+    fn cost_of_a_site_or_the_link_follows_the_policy() {
+        let (alone, refused) = ("1 ms | 2.1 to 3.5 s | 0", "1 ms | until go-alone | 0");
+        for (extra, usual, primary, remote) in [
+            ("", "30 ms", "- | until promote | 0 unless alone", alone),
+            (TIEBREAKER, "30 ms", "0.2 ms | 8.8 to 12.1 s | 0", alone),
+            ("durability: site", "30 ms", "- | until promote | 0", refused),
+            ("when-site-lost: block", "30 ms", "- | until promote | 0", refused),
+            (
+                "durability: quorum",
+                "1 ms",
+                "- | until promote | site writes: 0; quorum: unknown",
+                "1 ms | 0 | 0",
+            ),
+        ] {
+            let manifest = example_with(extra);
+            assert_eq!(cost(&manifest, &[]), format!("{usual} | 0 | 0"), "{extra}");
+            assert_eq!(cost(&manifest, &[site("shanghai")]), primary, "{extra}");
+            for fault in [site("beijing"), Fault::SitePartition("beijing".to_owned())] {
+                assert!(Plan::new(&manifest).to_string().contains(&fault.to_string()), "{fault}");
+                assert_eq!(cost(&manifest, &[fault]), remote, "{extra}");
             }
         }
-        let json = &serde_json::to_value(&plan).unwrap()["siteRecovery"];
-        assert_eq!(json["rpo"], serde_json::json!({ "site": "zero", "quorum": "unknownTail" }));
-        assert_eq!(json["partitionedSiteAccepts"], serde_json::json!(["quorum"]));
+    }
+
+    #[test]
+    fn neither_site_goes_on_by_itself_without_its_tiebreaker() {
+        let manifest = example_with(TIEBREAKER);
+        let plan = Plan::new(&manifest);
+        assert_eq!(plan.row(&[Fault::Tiebreaker]).unwrap().outcome.rto_ms, Some((0.0, 0.0)));
+        assert!(Plan::new(&example()).row(&[Fault::Tiebreaker]).is_none());
+        let without = |name| cost(&manifest, &[Fault::Tiebreaker, site(name)]);
+        assert_eq!(without("shanghai"), "- | until promote | 0 unless alone");
+        assert_eq!(without("beijing"), "1 ms | until go-alone | 0");
+    }
+
+    #[test]
+    fn takeover_needs_a_remote_majority_and_waits_for_survivors() {
+        let member = |name: &str| Fault::Lost(FailureDomain::Member(name.to_owned()));
+        let rto = |faults: &[Fault]| Plan::simulate(&example_with(TIEBREAKER), faults).rto_ms;
+        assert_eq!(rto(&[site("shanghai"), member("r1"), member("r2")]), None);
+        let (min, _) = rto(&[center("production"), member("r1")]).unwrap();
+        assert!(min > 30_000.0, "the recovery center responds, but the RTO is {min} ms");
+    }
+
+    #[test]
+    fn three_sites_need_no_command() {
+        let text = EXAMPLE.replace(
+            "site: shanghai\n    role: local-recovery",
+            "site: wuhan\n    role: remote-recovery",
+        );
+        let plan = Plan::new(&Manifest::parse(&text).unwrap());
+        for name in ["shanghai", "wuhan", "beijing"] {
+            for fault in [site(name), Fault::SitePartition(name.to_owned())] {
+                let outcome = &plan.row(&[fault]).unwrap().outcome;
+                assert!(outcome.rto_ms.is_some_and(|(_, max)| max < 2_100.0), "{outcome:?}");
+                assert_eq!(outcome.data_loss, DataLoss::Nothing);
+            }
+        }
+        assert!(plan.site_recovery.is_none() && !plan.to_string().contains("promote"));
+    }
+
+    #[test]
+    fn every_format_shows_promotion_partition_and_cold_start() {
+        let hint = "A tiebreaker in the manifest";
+        for (extra, lost, partitioned) in [
+            ("", "with --primary-is-down", "It goes on alone, so do not promote"),
+            (TIEBREAKER, "takes over by itself", "If it reaches the tiebreaker"),
+            ("durability: site", "RPO: 0, if 2 of the 3", "It refuses writes"),
+            ("durability: quorum", "an unknown tail", "can still accept quorum writes"),
+        ] {
+            let manifest = example_with(extra);
+            let plan = Plan::new(&manifest);
+            let text = plan.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
+            for output in [text, plan.to_html(&manifest)] {
+                for expected in [
+                    lost,
+                    partitioned,
+                    "'tripod center promote remote'",
+                    "waits until 2 of the 3 remote members",
+                    "'tripod center start --without-remote'",
+                ] {
+                    assert!(output.contains(expected), "{expected}: {output}");
+                }
+                assert_eq!(output.contains(hint), extra != TIEBREAKER, "{output}");
+            }
+        }
+        let json = &serde_json::to_value(Plan::new(&example())).unwrap()["siteRecovery"];
+        let rpo = serde_json::json!({ "default": "unlessAlone", "site": "zero", "quorum": "unknownTail" });
+        assert_eq!(json["rpo"], rpo);
+        assert_eq!(json["partitionedSiteAccepts"], serde_json::json!(["default", "quorum"]));
         assert_eq!(json["coldStartNeeds"], 2);
         assert_eq!(Plan::new(&layout([3, 2, 0])).site_recovery, None);
     }

@@ -31,6 +31,10 @@ pub enum Fault {
     Partition(String, String),
     /// A one-way partition that drops traffic from the first center to the second.
     OneWayPartition(String, String),
+    /// A network partition between this site and the others. Each still reaches the tiebreaker.
+    SitePartition(String),
+    /// The tiebreaker is down.
+    Tiebreaker,
 }
 
 impl fmt::Display for Fault {
@@ -41,6 +45,8 @@ impl fmt::Display for Fault {
             Self::Lost(FailureDomain::Site(name)) => write!(f, "site {name}"),
             Self::Partition(a, b) => write!(f, "link {a} - {b}"),
             Self::OneWayPartition(from, to) => write!(f, "link {from} > {to}"),
+            Self::SitePartition(site) => write!(f, "link to site {site}"),
+            Self::Tiebreaker => write!(f, "tiebreaker"),
         }
     }
 }
@@ -73,6 +79,10 @@ impl Fault {
                     || domain.contains(&center.site, &center.name, &member.name)
             }),
             Self::Partition(a, b) | Self::OneWayPartition(a, b) => is_down(a) || is_down(b),
+            Self::SitePartition(site) => {
+                matches!(domain, FailureDomain::Site(it) if it == site || manifest.sites().len() == 2)
+            }
+            Self::Tiebreaker => false,
         }
     }
 }
@@ -87,13 +97,18 @@ impl FailureDomain {
     }
 }
 
-/// Returns every single fault: each member, center and site, and each link in both or one
-/// direction.
+/// Returns every single fault: each member, center and site, each link in both or one
+/// direction, and the tiebreaker.
 pub(super) fn all(manifest: &Manifest) -> Vec<Fault> {
     let members = manifest.members().map(|(_, member)| FailureDomain::Member(member.name.clone()));
     let centers = manifest.centers().map(|center| FailureDomain::Center(center.name.clone()));
     let sites = manifest.sites().into_iter().map(|site| FailureDomain::Site(site.to_owned()));
     let mut faults: Vec<Fault> = members.chain(centers).chain(sites).map(Fault::Lost).collect();
+    let mut cut_off = manifest.sites();
+    // Two sites have only one link.
+    cut_off.retain(|site| manifest.sites().len() > 2 || *site != manifest.primary_site());
+    faults.extend(cut_off.into_iter().map(|site| Fault::SitePartition(site.to_owned())));
+    faults.extend(manifest.tiebreaker.is_some().then_some(Fault::Tiebreaker));
     let names: Vec<&String> = manifest.centers().map(|center| &center.name).collect();
     for (index, a) in names.iter().enumerate() {
         for b in &names[index + 1..] {
@@ -115,6 +130,8 @@ pub(super) struct Topology {
     reachable: Vec<Vec<bool>>,
     /// The quorum size.
     majority: usize,
+    /// Whether there is a tiebreaker, and it is up.
+    pub(super) has_tiebreaker: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -151,6 +168,7 @@ impl Topology {
             rtts: rtts.collect(),
             reachable: vec![vec![true; members.len()]; members.len()],
             majority: voters / 2 + 1,
+            has_tiebreaker: manifest.tiebreaker.is_some(),
             members,
         }
     }
@@ -163,20 +181,42 @@ impl Topology {
                 }
             }
             Fault::Partition(a, b) => {
-                self.block_link(a, b);
-                self.block_link(b, a);
+                self.block(|from, to| from.center == *a && to.center == *b);
+                self.block(|from, to| from.center == *b && to.center == *a);
             }
-            Fault::OneWayPartition(from, to) => self.block_link(from, to),
+            Fault::OneWayPartition(a, b) => {
+                self.block(|from, to| from.center == *a && to.center == *b);
+            }
+            Fault::SitePartition(site) => {
+                self.block(|from, to| (from.site == *site) != (to.site == *site));
+            }
+            Fault::Tiebreaker => self.has_tiebreaker = false,
         }
         self
     }
 
-    fn block_link(&mut self, from: &str, to: &str) {
+    fn block(&mut self, is_blocked: impl Fn(&MemberState, &MemberState) -> bool) {
         for (a, reachable) in self.reachable.iter_mut().enumerate() {
             for (b, reachable) in reachable.iter_mut().enumerate() {
-                *reachable &= !(self.members[a].center == from && self.members[b].center == to);
+                *reachable &= !is_blocked(&self.members[a], &self.members[b]);
             }
         }
+    }
+
+    /// Returns the topology after a promotion, in which the running members outside `primary` vote.
+    pub(super) fn promoted(&self, primary: &str) -> Self {
+        let mut promoted = self.clone();
+        for member in &mut promoted.members {
+            member.is_voter = member.is_up && member.site != primary;
+        }
+        promoted.majority = promoted.members.iter().filter(|it| it.is_voter).count() / 2 + 1;
+        promoted
+    }
+
+    /// Returns whether member `index` has two-way connectivity to a running member of another site.
+    pub(super) fn reaches_other_site(&self, index: usize) -> bool {
+        let mut others = self.members.iter().filter(|it| it.site != self.members[index].site);
+        others.any(|other| self.reaches(index, &other.name))
     }
 
     /// Returns the voters with two-way connectivity to `leader`, including itself.

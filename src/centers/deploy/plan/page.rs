@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{Outcome, Plan, SiteRecovery, text};
+use super::{Fault, Outcome, Plan, SiteRecovery, text};
 use crate::centers::deploy::manifest::{Center, Manifest};
 
 const PAGE: &str = include_str!("page.html");
@@ -27,6 +27,10 @@ impl Plan {
                 links.push(json!({ "name": format!("link {a} - {b}"), "text": format!("{a} \u{2013} {b}: {rtt}") }));
             }
         }
+        let others = self
+            .single_faults()
+            .filter(|row| matches!(row.faults[..], [Fault::SitePartition(_) | Fault::Tiebreaker]));
+        links.extend(others.map(|row| json!({ "name": row.name(), "text": row.name() })));
         let rows: Vec<Value> =
             self.rows.iter().map(|row| outcome_json(&row.name(), &row.outcome)).collect();
         let plan = json!({
@@ -36,7 +40,7 @@ impl Plan {
             "usual": outcome_json("", &self.baseline),
             "rows": rows,
             "siteWrites": self.site_writes,
-            "scenarios": self.site_recovery.as_ref().map(SiteRecovery::describe),
+            "scenarios": self.site_recovery.as_ref().map(SiteRecovery::describe).unwrap_or_default(),
         });
         // Names are validated, so they cannot close the script element.
         PAGE.replace("PLAN", &plan.to_string())

@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Write as _};
 
-use super::{DataLoss, Outcome, Plan, Row, Rpo, SiteRecovery};
+use super::{DataLoss, Fault, Outcome, Plan, Row, Rpo, SiteRecovery};
 
 /// Columns of the table.
 pub(super) const HEADINGS: [&str; 6] =
@@ -11,12 +11,13 @@ pub(super) const HEADINGS: [&str; 6] =
 const PARAGRAPH_WIDTH: usize = 96;
 
 impl fmt::Display for Plan {
-    /// Prints the single faults, omitting link faults that have no effect.
+    /// Prints the single faults, omitting faults of links between centers that have no effect.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let baseline = cells("none", &self.baseline);
         let is_relevant = |row: &&Row| {
-            let is_lost = matches!(row.faults.first(), Some(super::Fault::Lost(_)));
-            is_lost || cells("none", &row.outcome) != baseline
+            let is_link =
+                matches!(row.faults[..], [Fault::Partition(..) | Fault::OneWayPartition(..)]);
+            !is_link || cells("none", &row.outcome) != baseline
         };
         let rows =
             self.single_faults().filter(is_relevant).map(|row| cells(&row.name(), &row.outcome));
@@ -79,6 +80,7 @@ pub(super) fn cells(name: &str, outcome: &Outcome) -> [String; 6] {
     let rto = match (outcome.rto_ms, outcome.data_loss) {
         (Some((_, 0.0)), _) => "0".to_owned(),
         (Some((min, max)), _) => format!("{:.1} to {:.1} s", min / 1_000.0, max / 1_000.0),
+        (None, _) if outcome.leader.is_some() => "until go-alone".to_owned(),
         (None, DataLoss::Unavailable) => "until recovery".to_owned(),
         (None, DataLoss::Promotion(_)) => "until promote".to_owned(),
         (None, _) => "until recovery or restore".to_owned(),
@@ -86,10 +88,13 @@ pub(super) fn cells(name: &str, outcome: &Outcome) -> [String; 6] {
     let rpo = match outcome.data_loss {
         DataLoss::Nothing | DataLoss::Unavailable => "0".to_owned(),
         DataLoss::LastMs(ms) => format!("0 if recovered, otherwise {}", format_ms(ms)),
-        DataLoss::Promotion(rpo) => {
-            let amount = |rpo| if rpo == Rpo::Zero { "0" } else { "unknown" };
-            format!("site writes: {}; quorum: {}", amount(rpo.site), amount(rpo.quorum))
+        DataLoss::Promotion(rpo) => match (rpo.default, rpo.site) {
+            (Rpo::Zero, _) => "0",
+            (Rpo::UnlessAlone, _) => "0 unless alone",
+            (_, Rpo::Zero) => "site writes: 0; quorum: unknown",
+            _ => "unknown",
         }
+        .to_owned(),
         DataLoss::Everything => "0 if recovered, otherwise all data".to_owned(),
     };
     let tolerance = match &outcome.leader {
