@@ -119,13 +119,37 @@ groups:
         annotations:
           summary: "data is inconsistent across members"
           description: "Compare HashKV of the members, replace the one that differs, then clear the alarm."
+      # An outage of the remote site fires one of the next three.
+      - alert: SiteRefusesWrites
+        expr: max by (job) (tripod_site_refuses_writes) > 0
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "the cluster refuses writes, because the remote site does not confirm them"
+          description: "Bring the remote site back. If it is down and has not been promoted, run tripod center go-alone."
+      - alert: SiteAlone
+        expr: max by (job) (tripod_alarms{type="ALONE"}) > 0 unless on (job) tripod_site_refuses_writes > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "the primary site acknowledges writes alone"
+          description: "Its loss would lose them, and the remote site cannot take over by itself. Run tripod center status to find the failed members or links."
       - alert: RemoteSiteUnavailable
-        expr: tripod_alarms{type="REMOTE"} > 0
+        expr: >-
+          max by (job) (tripod_alarms{type="REMOTE"}) > 0
+          unless on (job) (tripod_alarms{type="ALONE"} > 0 or tripod_site_refuses_writes > 0)
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "the remote site is not confirming writes"
-          description: "New writes exist at one site only. Run tripod center status to find the failed members or links."
+          description: "New quorum writes exist at one site only. Run tripod center status to find the failed members or links."
+      - alert: TiebreakerUnusable
+        expr: min by (job) (tripod_tiebreaker_usable) == 0 or max by (job) (tripod_alarms{type="TIEBREAKER"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "members cannot use the tiebreaker"
+          description: "Writes go on, but the loss of a site may now need an operator. tripod center status names the members and the cause."
       - alert: SitePromoted
         expr: tripod_alarms{type="PROMOTED"} > 0
         labels: {severity: warning}

@@ -12,6 +12,7 @@ mod components;
 mod families;
 mod process;
 mod reports;
+mod sites;
 mod text;
 
 pub(crate) use self::{

@@ -23,6 +23,7 @@ use super::{
 };
 use crate::{
     audit::AuditLog,
+    centers::member::tiebreaker::Tiebreaker,
     service::{ClientStats, Service},
     version,
 };
@@ -79,6 +80,8 @@ pub(crate) struct MetricsSource {
     pub backups: crate::backup::Monitor,
     /// The audit log.
     pub audit_log: AuditLog,
+    /// The tiebreaker, if there is one.
+    pub tiebreaker: Option<Arc<Tiebreaker>>,
 }
 
 impl MetricsSource {
@@ -344,22 +347,6 @@ impl MetricsSource {
             let raised = status.alarms.iter().filter(|(_, alarm)| *alarm == kind).count();
             alarms.sample(&[("type", name)], raised);
         }
-    }
-
-    /// Reports site RPO. Only the leader of a multi-site cluster has samples.
-    fn sites(&self, text: &mut TextEncoder) {
-        let losses = self.client.node().site_losses();
-        let help = "Number of acknowledged writes persisted only in this site.";
-        let mut family = text.family("tripod_site_loss_writes", "gauge", help);
-        losses.iter().for_each(|loss| family.sample(&[("site", &loss.site)], loss.lag.writes));
-        let help = "Log bytes of the writes persisted only in this site.";
-        let mut family = text.family("tripod_site_loss_bytes", "gauge", help);
-        losses.iter().for_each(|loss| family.sample(&[("site", &loss.site)], loss.lag.bytes));
-        let help = "Age of the oldest write persisted only in this site.";
-        let mut family = text.family("tripod_site_loss_seconds", "gauge", help);
-        losses
-            .iter()
-            .for_each(|loss| family.sample(&[("site", &loss.site)], loss.lag.age.as_secs_f64()));
     }
 
     fn peers(&self, text: &mut TextEncoder, status: &Status, raft_metrics: &MetricsSnapshot) {

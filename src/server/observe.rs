@@ -45,6 +45,7 @@ pub(super) fn source(client: Service, config: &Config) -> MetricsSource {
         connections,
         backups: crate::backup::Monitor::default(),
         audit_log: Default::default(),
+        tiebreaker: None,
     }
 }
 

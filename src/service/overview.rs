@@ -7,10 +7,12 @@ use std::{
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tripod_common::durability::Durability;
 use tripod_raft::{RaftNode, SiteLoss};
-use tripod_storage::{auth::AccessRequest, codec};
+use tripod_storage::{auth::AccessRequest, codec, command::AlarmKind};
 
 use super::{ClientResult, Error, Service};
+use crate::centers::member::durability::is_alone;
 
 /// ID of the leader RPC that returns the overview.
 const CALL_OVERVIEW: u8 = 4;
@@ -22,7 +24,7 @@ pub struct Overview {
     pub leader: u64,
     /// All members, ordered by ID.
     pub members: Vec<MemberOverview>,
-    /// The data that would be lost with each site (RPO).
+    /// The committed writes that exist only in each site, whether acknowledged yet or not.
     pub site_losses: Vec<SiteLoss>,
     /// Nodes and pods per center, if the queried member serves the Kubernetes API.
     pub workloads: Vec<Workload>,
@@ -112,6 +114,17 @@ impl Service {
     /// Counts the nodes and pods in this member's watch cache. Needs no leader.
     pub(crate) fn workloads(&self) -> Vec<Workload> {
         self.workloads.0.get().map(|state| state.workloads()).unwrap_or_default()
+    }
+
+    /// Returns whether writes that name no durability are acknowledged once two sites have them, or
+    /// `None` if there is only one site.
+    pub(crate) fn sites_in_sync(&self) -> Option<bool> {
+        let (layout, policy) = (self.site_policy.layout.get(), self.site_policy.policy);
+        let state = self.node.state().read();
+        let is_confirmed =
+            policy.default == Durability::Site && !state.has_alarm(AlarmKind::Remote);
+        (layout.is_spread || layout.remote_members > 0 || !state.remote_members().is_empty())
+            .then(|| (layout.is_spread || is_confirmed) && !is_alone(&state, policy))
     }
 
     /// Returns this member's state of encryption at rest.
