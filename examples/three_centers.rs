@@ -1,26 +1,27 @@
-//! Three data centers in one process: site-durable writes, the loss of the primary site, a
-//! promotion and a failback.
+//! Three data centers in one process: site-durable writes, the loss of the primary site, an
+//! automatic takeover and a failback.
 //!
 //! ```sh
 //! cargo run --example three_centers
 //! ```
 //!
-//! A real application runs one member on each machine, with TLS, and the coordinator wherever its
-//! operators work. This example needs Linux, where all of 127.0.0.0/8 is loopback.
+//! A real application runs one member on each machine, with TLS, the tiebreaker in a third place,
+//! and the coordinator wherever its operators work. This example needs Linux, where all of
+//! 127.0.0.0/8 is loopback.
 #![expect(clippy::print_stdout, reason = "examples print their results")]
 
 use std::time::Duration;
 
 use anyhow::ensure;
 use tripod::{
-    Builder, Client, Durability, Retry, Tripod,
-    deployment::{Coordinator, DataLoss, HttpMembers, Manifest, Values},
+    Builder, Tripod,
+    deployment::{Coordinator, HttpMembers, Manifest, Values},
 };
 
 const MANIFEST: &str = "
 cluster: shop
 tls: false
-durability: site
+tiebreaker: { endpoints: ['http://NET.4:2379'] }
 round-trip-ms: { within-center: 0.2, within-site: 1, between-sites: 30 }
 centers:
   - { name: production, site: shanghai, role: production, members: [{ name: p1, address: NET.1 }] }
@@ -33,8 +34,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 async fn main() -> anyhow::Result<()> {
     // Members use fixed ports, so each run gets its own loopback addresses.
     let [.., high, low] = std::process::id().to_be_bytes();
-    let manifest =
-        Manifest::parse(&MANIFEST.replace("NET", &format!("127.{}.{low}", high | 0x80)))?;
+    let net = format!("127.{}.{low}", high | 0x80);
+    let manifest = Manifest::parse(&MANIFEST.replace("NET", &net))?;
     let dir = tempfile::tempdir()?;
     let start = async |name: &str| -> anyhow::Result<Tripod> {
         Ok(Builder::from_manifest(&manifest, name, dir.path().join(name))?.start().await?)
@@ -42,27 +43,28 @@ async fn main() -> anyhow::Result<()> {
     let coordinator = Coordinator::new(&manifest, HttpMembers::plaintext())
         .on_progress(|step| println!("  {step}"));
 
+    // Any Tripod or etcd can be the tiebreaker. It stores one record.
+    let url = format!("http://{net}.4:2379").parse()?;
+    let tiebreaker = Tripod::builder().in_memory().client_urls(url).start().await?;
     let (p1, d1, r1) = (start("p1").await?, start("d1").await?, start("r1").await?);
-    for member in [&p1, &d1, &r1] {
+    for member in [&tiebreaker, &p1, &d1, &r1] {
         member.wait_ready(TIMEOUT).await?;
     }
-    set(p1.client(), "orders/1", "paid").await?;
-    println!("orders/1 is on both sites");
+    until(async || {
+        let record = tiebreaker.client().get("tripod/tiebreaker/shop").await.ok().flatten();
+        record.is_some_and(|record| record.value_str().is_ok_and(|json| json.contains("inSync")))
+    })
+    .await?;
+    until(async || p1.client().set("orders/1", "paid").await.is_ok()).await?;
+    println!("orders/1 is on both sites, and the tiebreaker knows that they are in sync");
 
-    // The link between the cities fails first, so a write with quorum durability stays behind.
-    r1.shutdown().await?;
-    set(&p1.client().with_durability(Durability::Quorum), "carts/7", "open").await?;
-    println!("carts/7 is only in shanghai");
     p1.shutdown().await?;
     d1.shutdown().await?;
-    let r1 = start("r1").await?;
-    let remote = r1.client();
-    println!("shanghai is lost; promoting beijing");
-
-    coordinator.plan_promotion("beijing", DataLoss::Refuse).await?.run().await?;
-    r1.wait_ready(TIMEOUT).await?;
-    ensure!(remote.get("orders/1").await?.is_some(), "a site-durable write is never lost");
-    set(remote, "orders/2", "paid").await?;
+    println!("shanghai is lost");
+    // Writes fail until beijing has promoted itself. Repeating a put is harmless.
+    until(async || r1.client().set("orders/2", "paid").await.is_ok()).await?;
+    ensure!(r1.client().get("orders/1").await?.is_some(), "an acknowledged write is never lost");
+    println!("beijing has taken over");
 
     let (p1, d1) = (start("p1").await?, start("d1").await?);
     println!("shanghai is back; failing back");
@@ -78,23 +80,18 @@ async fn main() -> anyhow::Result<()> {
     for kv in p1.client().list("").await? {
         println!("p1 has {} = {}", kv.key_str()?, kv.value_str()?);
     }
-    for member in [r1, d1, p1] {
+    for member in [r1, d1, p1, tiebreaker] {
         member.shutdown().await?;
     }
     Ok(())
 }
 
-/// Retries while a leader is elected or the remote site catches up. Repeating a put is harmless.
-async fn set(client: &Client, key: &str, value: &str) -> anyhow::Result<()> {
+/// Repeats `attempt` until it succeeds, for at most [`TIMEOUT`].
+async fn until(attempt: impl AsyncFn() -> bool) -> anyhow::Result<()> {
     let deadline = tokio::time::Instant::now() + TIMEOUT;
-    loop {
-        match client.set(key, value).await {
-            Err(error)
-                if error.retry() != Retry::Never && tokio::time::Instant::now() < deadline =>
-            {
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-            result => return Ok(result.map(drop)?),
-        }
+    while !attempt().await {
+        ensure!(tokio::time::Instant::now() < deadline, "no success within {TIMEOUT:?}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
     }
+    Ok(())
 }

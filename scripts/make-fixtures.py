@@ -2,6 +2,7 @@
 """Stores data with the build of COMMIT, and archives it with that build's answers.
 
 Usage: scripts/make-fixtures.py COMMIT
+       scripts/make-fixtures.py --binary PATH    with an existing build of that commit
 
 Writes tests/fixtures/format-N, as the README in tests/fixtures describes. Needs git, openssl and
 GNU tar.
@@ -460,8 +461,10 @@ def make_deployment(fixture: Fixture) -> None:
         path.write_text(run(out, *sign, "-req", *copy, "-CA", ca, "-CAkey", key))
 
     with contextlib.ExitStack() as members:
-        for n in [1, 2, 3]:
+        for n in [1, 2]:
             members.enter_context(fixture.serving(out / f"m{n}"))
+        remote = members.enter_context(contextlib.ExitStack())
+        remote.enter_context(fixture.serving(out / "m3"))
         tls = [out / "client" / it for it in ["ca.pem", "member.pem", "member-key.pem"]]
         store = Api(f"{subnet}.1", 2379, tls)
         fixture.wait_for(store)
@@ -476,13 +479,22 @@ def make_deployment(fixture: Fixture) -> None:
         if fixture.version > 1:
             target = ["--target", "backups", "--reserve-bytes", "0"]
             run(fixture.dir, fixture.binary, "backup", "create", "--dir", out.name, *target)
+        if fixture.version >= 7:
+            remote.close()
+            wait("refused writes", lambda: b"REMOTE" in store.send("GET", "/health")[1])
+            run(fixture.dir, fixture.binary, "center", "go-alone", "--dir", out.name)
+            # The alarm reaches the stores with their next flush. m3 will get it from the log.
+            time.sleep(2)
 
 
 def main() -> None:
-    if len(sys.argv) != 2 or sys.argv[1].startswith("-"):
+    if len(sys.argv) == 3 and sys.argv[1] == "--binary":
+        binary = Path(sys.argv[2]).resolve()
+    elif len(sys.argv) == 2 and not sys.argv[1].startswith("-"):
+        commit = run(REPOSITORY, "git", "rev-parse", "--short=8", sys.argv[1]).strip()
+        binary = REPOSITORY / run(REPOSITORY, "scripts/build-commit.sh", commit).strip()
+    else:
         sys.exit(__doc__)
-    commit = run(REPOSITORY, "git", "rev-parse", "--short=8", sys.argv[1]).strip()
-    binary = REPOSITORY / run(REPOSITORY, "scripts/build-commit.sh", commit).strip()
     # Builds of format 1 do not print it.
     printed = re.search(r"format version (\d+)", run(REPOSITORY, binary, "--version"))
     version = int(printed[1]) if printed else 1

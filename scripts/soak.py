@@ -269,8 +269,9 @@ def main():
     print(f"working in {directory}", flush=True)
     os.environ.update(PATH=f"{directory}/bin:{REPOSITORY}/target/tools/kubectl/bin:{os.environ['PATH']}",
                       KUBECONFIG=f"{directory}/tripod-centers/client/kubeconfig", HOME=str(directory))
+    example = (EXAMPLES / "city-kubernetes.yaml").read_text().splitlines(keepends=True)
     Path("manifest.yaml").write_text(
-        (EXAMPLES / "city-kubernetes.yaml").read_text()
+        "".join(line for line in example if not line.startswith("tiebreaker:"))
         + f"backup: {{ target: {directory}/backups, interval: {BACKUP_SECONDS}s, keep: {BACKUPS_KEPT}, max-age: 10m }}\n"
         + "audit-log: { maxsize: 1, maxbackup: 2 }\n")
     run("sh", "-c", f"'{EXAMPLES}/busybox-image.sh' > busybox.tar")

@@ -95,3 +95,59 @@ impl Config {
         }
     }
 }
+
+#[cfg(all(test, feature = "centers"))]
+mod tests {
+    use crate::config::flags::{Parsed, parse_with_host};
+
+    const FLAGS: &str = "--name=p --site=east --center=a --leader-preference=a,b \
+        --center-members=p=east/a@http://127.0.0.1:1,r=west/b@http://127.0.0.1:2 \
+        --default-durability=site --when-site-lost=fall-back \
+        --tiebreaker-endpoints=http://127.0.0.1:3 --tiebreaker-ca-file=ca \
+        --tiebreaker-cert-file=cert --tiebreaker-key-file=key \
+        --tiebreaker-user=city --tiebreaker-password-file=password";
+
+    fn parse(flags: &str) -> Result<super::Tiebreaker, String> {
+        let args: Vec<String> = flags.split_whitespace().map(str::to_owned).collect();
+        match parse_with_host(&args, std::iter::empty::<(String, String)>(), || None) {
+            Ok(Parsed::Run(config, _)) => Ok(config.tiebreaker.clone()),
+            Ok(other) => Err(format!("{other:?}")),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    #[test]
+    fn each_flag_sets_its_field() {
+        let want = super::Tiebreaker {
+            endpoints: "http://127.0.0.1:3".parse().unwrap(),
+            ca_file: "ca".into(),
+            cert_file: "cert".into(),
+            key_file: "key".into(),
+            user: "city".into(),
+            password_file: "password".into(),
+        };
+        assert_eq!(parse(FLAGS), Ok(want));
+    }
+
+    #[test]
+    fn rejects_settings_that_cannot_work() {
+        for (old, new, want) in [
+            ("--tiebreaker-endpoints=http://127.0.0.1:3", "", "it has no endpoints"),
+            ("http://127.0.0.1:3", "unix://socket:3", "a Unix socket is not in a third place"),
+            ("127.0.0.1:3", "127.0.0.1:2", "an endpoint is a member of this cluster"),
+            ("--tiebreaker-cert-file=cert", "", "set both cert-file and key-file"),
+            ("--tiebreaker-key-file=key", "", "set both cert-file and key-file"),
+            ("--tiebreaker-user=city", "", "set both user and password-file"),
+            ("--tiebreaker-password-file=password", "", "set both user and password-file"),
+            ("r=west", "r=east", "it decides between two sites"),
+            ("r=west", "n=north/c@http://127.0.0.1:4,r=west", "it decides between two sites"),
+            ("durability=site", "durability=quorum", "it needs default-durability site"),
+            ("fall-back", "block", "it needs default-durability site and when-site-lost fall-back"),
+            ("--name=p", "--name=p --cluster-version-max=6", "it needs cluster version 7"),
+            ("--name=p", "--name=p --cert-file=c --key-file=k", "with TLS, it needs client-cert"),
+        ] {
+            let error = parse(&FLAGS.replace(old, new)).unwrap_err();
+            assert!(error.contains(&format!("tiebreaker: {want}")), "{old} to {new}: {error}");
+        }
+    }
+}

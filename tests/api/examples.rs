@@ -66,11 +66,11 @@ fn three_members_example_runs() -> Result<()> {
 }
 
 #[test]
-fn three_centers_example_loses_only_the_quorum_write() -> Result<()> {
+fn three_centers_example_fails_over_and_back_without_a_loss() -> Result<()> {
     let stdout = run("three_centers", &[])?;
     let lines = |prefix| stdout.lines().filter_map(move |line| line.strip_prefix(prefix));
-    let lost: Vec<_> = lines("lost write: ").filter_map(|line| line.split(" at ").next()).collect();
-    assert_eq!(lost, ["put carts/7"], "{stdout}");
+    assert!(stdout.contains("beijing has taken over"), "{stdout}");
+    assert_eq!(lines("lost write: ").count(), 0, "{stdout}");
     assert_eq!(lines("p1 has ").collect::<Vec<_>>(), ["orders/1 = paid", "orders/2 = paid"]);
     Ok(())
 }

@@ -134,7 +134,7 @@ fn promoted_cluster_rotates_only_if_the_lost_site_is_powered_off() -> Result<()>
     let (mut deployment, book) = start(1)?;
     deployment.kill(&["m1", "m2"])?;
     deployment.wait_promotable(&["m3"])?;
-    book.sh("tripod center promote b --confirm west")?;
+    book.sh("tripod center promote b --confirm west --primary-is-down")?;
     book.run("tripod rotate ca trust")?;
     install(&book, &["m3"])?;
     let issue = book.find("tripod rotate ca issue")? + " --without m1,m2";

@@ -8,7 +8,7 @@ use serde_json::json;
 use tokio::time::timeout;
 use tripod::{
     Builder, Durability, ErrorKind, ListUpdate, Lost, Put, State, Tripod, Unavailable, Watch,
-    deployment::{Cause, Coordinator, DataLoss, Health, LostWrite, Values},
+    deployment::{Cause, Coordinator, DataLoss, Health, LostWrite, Proof, Values},
     orchestrator::{
         Registry,
         controller::{Controller, Key, Now, Plan, Snapshot, Watches},
@@ -123,7 +123,9 @@ async fn handles_and_controllers_survive_promotion_and_failback() -> Result<()> 
     p1.shutdown().await?;
     d1.shutdown().await?;
 
-    let promoted = coordinator.plan_promotion("west", DataLoss::Refuse).await?.run().await?;
+    let plan = coordinator.plan_promotion("west", DataLoss::Refuse).await?;
+    ensure!(plan.proof() == Ok(Proof::NeverAlone), "{:?}", plan.proof());
+    let promoted = plan.run().await?;
     r1.wait_ready(TIMEOUT).await?;
     ensure!((promoted.epoch, &*promoted.leader) == (1, "r1"), "{promoted:?}");
     let error = watcher.next().await.context("no error")?.err().context("an event")?;

@@ -1,17 +1,19 @@
 //! Promotion, fencing and failback with real members. Members are killed here; `tests/system` adds
 //! packet loss, partitions and power failures.
 
+mod alone;
 mod restore;
 mod sites;
 mod status;
+mod three_sites;
+mod tiebreaker;
 
-use std::{fs, io::Write as _, process::Stdio, sync::Arc};
+use std::{fs, io::Write as _, process::Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use sites::{ALL, EAST, PROMOTE, Sites, TIMEOUT, WEST};
-use tripod::centers::protocol::{Action, Decision, Phase, RecoveryClient, RequestError, Voter};
-use tripod_net::tls::{Connector, Settings, Trust};
+use sites::{ALL, EAST, PROMOTE, PROMOTE_VOUCHED, Sites, TIMEOUT, WEST};
+use tripod::centers::protocol::{Action, Decision, Phase, RequestError, Voter};
 use tripod_test_support::{recovery::is_settled, wait::eventually_blocking};
 
 fn keys(writes: &[Value]) -> Vec<&str> {
@@ -62,11 +64,15 @@ fn promotes_restarted_members_and_fails_back() -> Result<()> {
     sites.refuse(PROMOTE, "--accept-data-loss")?;
     sites.start(&["r3"])?;
     sites.wait_leaderless(&["r3"])?;
-    ensure!(sites.run("center promote remote --dry-run")?.contains("none is lost"));
-    sites.refuse("center promote remote", "not confirmed")?;
-    sites.refuse("center promote remote --confirm east", "not confirmed")?;
+    // They have restarted, so they cannot know what the primary site did meanwhile.
+    sites.refuse(PROMOTE, "--primary-is-down")?;
+    let vouched = "center promote remote --primary-is-down";
+    let preview = sites.run(&format!("{vouched} --dry-run"))?;
+    ensure!(preview.contains("SOME MAY BE LOST unless east is down"), "{preview}");
+    sites.refuse(vouched, "not confirmed")?;
+    sites.refuse(&format!("{vouched} --confirm east"), "not confirmed")?;
     sites.wait(&WEST[1..], "refusals changed nothing", |report| report.fenced_epoch == 0)?;
-    let mut promote = sites.command("center promote remote").stdin(Stdio::piped()).spawn()?;
+    let mut promote = sites.command(vouched).stdin(Stdio::piped()).spawn()?;
     promote.stdin.take().context("piped")?.write_all(b"west\n")?;
     ensure!(promote.wait()?.success(), "promotion failed");
     check_promoted_cluster(&sites, old_cluster_id)?;
@@ -122,7 +128,7 @@ fn wait_for_production_leader(sites: &Sites) -> Result<&'static str> {
 
 #[test]
 fn surviving_member_of_the_primary_site_supplies_the_log() -> Result<()> {
-    let mut sites = Sites::up(&json!({ "kubernetes": true }))?;
+    let mut sites = Sites::up(&json!({ "kubernetes": true, "durability": "quorum" }))?;
     // As the leader, d1 would replicate its log to the remote members when they restart.
     wait_for_production_leader(&sites)?;
     sites.kill(&WEST)?;
@@ -161,12 +167,12 @@ fn surviving_member_of_the_primary_site_supplies_the_log() -> Result<()> {
 
 #[test]
 fn leader_without_a_quorum_does_not_prevent_promotion() -> Result<()> {
-    let mut sites = Sites::up(&json!({}))?;
+    let mut sites = Sites::up(&json!({ "durability": "site" }))?;
     let leader = wait_for_production_leader(&sites)?;
     let others: Vec<&str> = EAST.into_iter().filter(|name| *name != leader).collect();
     sites.kill(&others)?;
     sites.wait_leaderless(&WEST)?;
-    sites.run(PROMOTE)?;
+    ensure!(sites.run(PROMOTE)?.contains("none is lost"));
     // Loading the store again would take time for each key.
     for name in WEST {
         ensure!(sites.member(name).log().contains("continuing with the store in memory"), "{name}");
@@ -228,7 +234,7 @@ fn new_machines_and_lost_disks_rejoin_without_forming_a_cluster() -> Result<()> 
     ensure!(sites.report("r1")?.member_id == 0);
     sites.start(&["r2", "r3"])?;
     sites.wait_leaderless(&["r2", "r3"])?;
-    sites.run(PROMOTE)?;
+    sites.run(PROMOTE_VOUCHED)?;
     sites.start(&EAST)?;
     sites.wait_phase(&EAST, Phase::Fenced)?;
     ensure!(sites.run("center failback")?.contains("INCOMPLETE: no member has returned"));
@@ -272,7 +278,7 @@ fn run_with_kills(sites: &Sites, args: &str) -> Result<usize> {
 
 #[test]
 fn killed_commands_resume_and_report_compacted_writes() -> Result<()> {
-    let mut sites = Sites::up(&json!({}))?;
+    let mut sites = Sites::up(&json!({ "durability": "quorum" }))?;
     sites.kill(&WEST)?;
     sites.ctl("p1", "put lost first")?;
     sites.ctl("p1", "put lost second")?;
@@ -323,7 +329,7 @@ fn lock_does_not_expire_while_the_remote_site_is_unreachable() -> Result<()> {
 /// A leader without a quorum sends heartbeats until it is fenced. They must not count afterwards.
 #[test]
 fn fenced_leader_does_not_block_the_fencing_of_its_followers() -> Result<()> {
-    let mut sites = Sites::up(&json!({}))?;
+    let mut sites = Sites::up(&json!({ "durability": "site" }))?;
     let leader_id = sites.report("r1")?.member_id;
     eventually_blocking("r1 leads", TIMEOUT, || {
         let leader = wait_for_production_leader(&sites)?;
@@ -344,7 +350,7 @@ fn fenced_leader_does_not_block_the_fencing_of_its_followers() -> Result<()> {
 #[test]
 fn promote_succeeds_if_the_interrupted_promotion_completes_first() -> Result<()> {
     use std::io::BufRead as _;
-    let mut sites = Sites::up(&json!({}))?;
+    let mut sites = Sites::up(&json!({ "durability": "site" }))?;
     sites.kill(&EAST)?;
     sites.wait_leaderless(&WEST)?;
     let seed = sites.report("r1")?.member_id;
@@ -401,14 +407,7 @@ fn failback_repairs_a_promotion_that_was_abandoned_after_fencing() -> Result<()>
 async fn actions_need_the_operator_certificate_of_the_right_cluster() -> Result<()> {
     let mut sites = Sites::render(&json!({ "tls": true }))?;
     sites.start(&["r1"])?;
-    let client = |dir: &str| {
-        let path = |file: &str| sites.path(dir).join(file);
-        let (cert_file, key_file) = (path("member.pem"), path("member-key.pem"));
-        let settings = Settings { cert_file, key_file, ..Settings::default() };
-        let tls = Connector::new(settings, Trust::File(path("ca.pem")))?;
-        let url = format!("https://{}:2379", sites.address("r1")).parse()?;
-        anyhow::Ok(RecoveryClient::new(url, Some(Arc::new(tls))))
-    };
+    let client = |dir: &str| sites.client_as(dir, "r1");
     let report = async || Ok(client("browser")?.report(TIMEOUT).await?);
     tripod_test_support::wait::eventually("a report", TIMEOUT, report).await?;
     let fence = Action::Fence { epoch: 1, ignore_leader: false };

@@ -14,7 +14,7 @@ use tripod_test_support::{
 };
 
 /// Returns manifests that together use every option, with addresses in the given loopback /24.
-fn manifests(subnet: u16) -> [Value; 5] {
+fn manifests(subnet: u16) -> [Value; 6] {
     let [high, low] = subnet.to_be_bytes();
     let member = |host: u8, learner: bool| json!({ "name": format!("m{host}"), "address": Ipv4Addr::new(127, high, low, host), "learner": learner });
     let centers = [
@@ -27,6 +27,8 @@ fn manifests(subnet: u16) -> [Value; 5] {
         json!({ "tls": true, "kubernetes": true, "pod-security": "restricted", "certificate-lifetime": "90d", "kubernetes-certificate-lifetime": "720h" }),
         json!({ "tls": false, "kubernetes": true, "encryption": false, "durability": "quorum", "when-site-lost": "fall-back" }),
         json!({ "tls": false, "kubernetes": false, "durability": "site", "when-site-lost": "block" }),
+        // A tiebreaker that is down must not keep the members from serving.
+        json!({ "tls": false, "tiebreaker": { "endpoints": [format!("http://127.{high}.{low}.5:2379")] } }),
         json!({ "tls": false, "quota-backend-bytes": 1 << 30, "max-request-bytes": 4 << 20, "max-delete-keys": 1000, "auto-compaction-retention": "2h", "settings": { "lease-checkpoint": true, "socket-options": { "reuse-port": true } }, "memory-limit-bytes": 1 << 30, "durability": "site", "when-site-lost": "fail" }),
     ];
     options.map(|mut manifest| {

@@ -341,7 +341,15 @@ async fn deployment(format: u8, is_restored: bool) -> Result<()> {
         fixture.run("center render city.yaml --out tripod-centers")?;
         start()
     };
-    fixture.check_and_write(restart).await.map(drop)
+    let _members = fixture.check_and_write(restart).await?;
+    if format >= ALONE_FORMAT && !is_restored {
+        eventually_blocking("the stored ALONE alarm ends", TIMEOUT, || {
+            let mut logs = dirs.iter().flat_map(|dir| fs::read_to_string(dir.join("tripod.log")));
+            ensure!(logs.any(|log| log.contains("no longer going on alone")), "not logged");
+            Ok(())
+        })?;
+    }
+    Ok(())
 }
 
 /// Declares the tests of each format. A restore shares a test with its source, whose address it has.
@@ -376,8 +384,10 @@ macro_rules! formats {
 
 /// The first format whose build has `tripod backup`.
 const BACKUP_FORMAT: u8 = 3;
+/// The first format whose deployment was stopped while it went on without its remote site.
+const ALONE_FORMAT: u8 = 7;
 
-formats!(format_1 = 1, format_3 = 3, format_6 = 6);
+formats!(format_1 = 1, format_3 = 3, format_6 = 6, format_7 = 7);
 
 #[test]
 fn current_format_has_fixtures() {

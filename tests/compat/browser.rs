@@ -133,8 +133,13 @@ async fn console_guides_through_loss_of_primary_site() -> Result<()> {
 fn plan_page_shows_outcome_and_site_recovery() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("plan.html");
+    // With a tiebreaker, the loss of a site needs no command.
+    let example = std::fs::read_to_string(repository().join("examples/three-center/city.yaml"))?;
+    let lines: Vec<_> = example.lines().filter(|line| !line.starts_with("tiebreaker:")).collect();
+    let manifest = dir.path().join("city.yaml");
+    std::fs::write(&manifest, lines.join("\n"))?;
     let mut plan = Command::new(env!("CARGO_BIN_EXE_tripod"));
-    plan.args(["center", "plan"]).arg(repository().join("examples/three-center/city.yaml"));
+    plan.args(["center", "plan"]).arg(manifest);
     run(plan.arg("--html").arg(&file))?;
     let page = render(&format!("file://{}", file.display()))?;
     for text in ["p1 (production)", "tripod center promote remote", "--without-remote"] {

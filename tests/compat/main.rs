@@ -20,5 +20,6 @@ mod quick_start;
 mod restore;
 mod shell_suites;
 mod snapshots;
+mod tiebreaker;
 mod tls;
 mod websocket;

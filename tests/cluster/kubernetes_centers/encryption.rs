@@ -76,7 +76,7 @@ async fn interrupted_key_rotation_resumes_and_the_remote_site_can_be_promoted() 
     deployment.edit_config(&["remote"], |config| config + "allow-anonymous-admin: true\n")?;
     deployment.start(&["remote"])?;
     deployment.wait_promotable(&["remote"])?;
-    deployment.stdout("center promote remote --confirm west")?;
+    deployment.stdout("center promote remote --confirm west --primary-is-down")?;
     let api = api_address(&deployment, "remote");
     check_secret(&kube, api, "last").await?;
     kube.call_at(api, "POST", SECRETS, &secret("promoted")).await?;

@@ -6,14 +6,14 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 use tripod::centers::protocol::Phase;
 
-use super::sites::{ALL, EAST, PROMOTE, Sites, WEST};
+use super::sites::{ALL, EAST, PROMOTE, PROMOTE_VOUCHED, Sites, WEST};
 
 #[test]
 fn backup_of_a_promoted_cluster_restores_the_manifest_layout() -> Result<()> {
     let mut sites = Sites::up(&json!({}))?;
     sites.kill(&EAST)?;
     sites.wait_leaderless(&WEST)?;
-    sites.run(PROMOTE)?;
+    sites.run(PROMOTE_VOUCHED)?;
     sites.ctl("r1", "put kept yes")?;
     sites.ctl("r1", "snapshot save backup.db")?;
     sites.ctl("r1", "put lost yes")?;
@@ -104,7 +104,7 @@ fn repeated_restore_passes_the_revision_of_a_promotion() -> Result<()> {
     restore(&mut sites)?;
     sites.kill(&EAST)?;
     sites.wait_leaderless(&WEST)?;
-    sites.run(PROMOTE)?;
+    sites.run(PROMOTE_VOUCHED)?;
     sites.ctl("r1", "put lost yes")?;
     let promoted = revision(&sites)?;
 

@@ -4,12 +4,15 @@
 use std::{
     fs,
     ops::{Deref, DerefMut},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, Result, ensure};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
-use tripod::centers::protocol::{Action, Phase};
+use tripod::centers::protocol::{Action, Phase, RecoveryClient};
+use tripod_net::tls::{Connector, Settings, Trust};
 use tripod_test_support::{
     deployment::{Deployment, center},
     wait::eventually_blocking,
@@ -19,6 +22,8 @@ pub(super) const EAST: [&str; 4] = ["p1", "p2", "d1", "d2"];
 pub(super) const WEST: [&str; 3] = ["r1", "r2", "r3"];
 pub(super) const ALL: [&str; 7] = ["p1", "p2", "d1", "d2", "r1", "r2", "r3"];
 pub(super) const PROMOTE: &str = "center promote remote --confirm west";
+/// The same, for when nothing proves that the primary site has not gone on alone.
+pub(super) const PROMOTE_VOUCHED: &str = "center promote remote --confirm west --primary-is-down";
 pub(super) const TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(super) struct Sites(Deployment);
@@ -70,7 +75,32 @@ impl Sites {
 
     /// Returns the arguments of `tripod ctl ARGS` against one member.
     pub(super) fn ctl_args(&self, name: &str, args: &str) -> String {
-        format!("ctl --endpoints http://{}:2379 {args}", self.address(name))
+        let (address, dir) = (self.address(name), "tripod-centers/client");
+        let tls =
+            format!("--cacert {dir}/ca.pem --cert {dir}/member.pem --key {dir}/member-key.pem");
+        match self.has_tls {
+            true => format!("ctl --endpoints https://{address}:2379 {tls} {args}"),
+            false => format!("ctl --endpoints http://{address}:2379 {args}"),
+        }
+    }
+
+    /// Sets `key` to `written` in a single attempt, and returns whether the response says `SITE`.
+    pub(super) fn put(&self, name: &str, key: &str, headers: &[(&str, &str)]) -> Result<bool> {
+        let body = json!({ "key": STANDARD.encode(key), "value": STANDARD.encode("written") });
+        let (mut http, body) = (self.http(name).timeout(TIMEOUT), body.to_string());
+        let response = http.request("POST", "/v3/kv/put", headers, body.as_bytes())?;
+        ensure!(response.status == 200, "put {key}: {} {}", response.status, response.text());
+        Ok(response.json()?["header"]["durability"] == "SITE")
+    }
+
+    /// Returns a client for member `name` that presents the certificate in the rendered `dir`.
+    pub(super) fn client_as(&self, dir: &str, name: &str) -> Result<RecoveryClient> {
+        let path = |file: &str| self.path(dir).join(file);
+        let (cert_file, key_file) = (path("member.pem"), path("member-key.pem"));
+        let settings = Settings { cert_file, key_file, ..Settings::default() };
+        let tls = Connector::new(settings, Trust::File(path("ca.pem")))?;
+        let url = format!("https://{}:2379", self.address(name)).parse()?;
+        Ok(RecoveryClient::new(url, Some(Arc::new(tls))))
     }
 
     /// Runs an idempotent `tripod ctl` command, with retries.

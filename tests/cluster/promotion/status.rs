@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tripod_test_support::wait::eventually_blocking;
 
-use super::sites::{ALL, EAST, PROMOTE, Sites, TIMEOUT, WEST};
+use super::sites::{ALL, EAST, PROMOTE, PROMOTE_VOUCHED, Sites, TIMEOUT, WEST};
 
 /// Waits for `health`, with the members of `east` in one of the given states and those of `west` in
 /// one of theirs. Checks the exit code and returns the status.
@@ -55,7 +55,7 @@ fn remove_center_members(sites: &Sites, name: &str) -> Result<()> {
 
 #[test]
 fn status_names_the_next_command_at_each_step_of_a_site_loss() -> Result<()> {
-    let mut sites = Sites::up(&json!({}))?;
+    let mut sites = Sites::up(&json!({ "durability": "quorum" }))?;
     let serving = ["follower", "leader"];
     wait_for(&sites, "healthy", &serving, &["follower", "learner"])?;
     wait_for_text(&sites, &["Link production - remote: up", "RPO if site east fails now"])?;
@@ -152,7 +152,7 @@ fn status_names_serving_members_that_a_promotion_cannot_use() -> Result<()> {
     // The promotion does not wait for that member's log.
     sites.kill(&EAST)?;
     sites.wait_leaderless(&WEST)?;
-    sites.run(PROMOTE)?;
+    sites.run(PROMOTE_VOUCHED)?;
     ensure!(sites.get("r1", "kept")? == "confirmed");
     Ok(())
 }

@@ -15,7 +15,7 @@ use anyhow::{Context as _, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tripod::centers::protocol::{MemberReport, Phase, RecoveryClient};
+use tripod::centers::protocol::{Grant, MemberReport, Phase, RecoveryClient, TiebreakerReport};
 use tripod_net::tls::{Connector, Settings, Trust};
 
 use crate::{
@@ -112,9 +112,9 @@ pub struct Deployment {
     pub members: Vec<Member>,
     /// Timeout of the methods that wait.
     pub timeout: Duration,
+    pub has_tls: bool,
     /// The name of the rendered directory.
     out: &'static str,
-    has_tls: bool,
     root: TempDir,
     /// Its number is unique among concurrent tests, so it serves as the subnet ID.
     _subnet: Port,
@@ -228,6 +228,11 @@ impl Deployment {
         names.iter().try_for_each(|name| self.member_mut(name).kill())
     }
 
+    /// Sends `signal` to each of `names`.
+    pub fn signal(&self, names: &[&str], signal: Signal) -> Result<()> {
+        names.iter().try_for_each(|name| self.member(name).signal(signal))
+    }
+
     /// Builds `tripod ARGS` in [`Self::root`]. `args` is split at spaces.
     pub fn command(&self, args: &str) -> Command {
         let mut command = Command::new(tripod());
@@ -336,6 +341,31 @@ impl Deployment {
 
     pub fn wait_phase(&self, names: &[&str], phase: Phase) -> Result<()> {
         self.wait(names, phase.name(), |report| report.phase == phase)
+    }
+
+    /// Waits until `names` serve, have a leader, and know of exactly these `alarms`.
+    pub fn wait_alarms(&self, names: &[&str], alarms: &[&str]) -> Result<()> {
+        self.wait(names, &format!("the alarms {alarms:?}"), |report| {
+            let raised = report.raft.clone().unwrap_or_default().alarms;
+            report.phase == Phase::Serving
+                && report.leader().is_some()
+                && raised.len() == alarms.len()
+                && raised.iter().all(|name| alarms.contains(&name.as_str()))
+        })
+    }
+
+    /// Waits until the tiebreaker has answered `grant` to each of `names`.
+    pub fn wait_grant(&self, names: &[&str], grant: Option<Grant>) -> Result<()> {
+        let answer = Some(TiebreakerReport { grant, error: None });
+        self.wait(names, &format!("{answer:?}"), |report| report.tiebreaker == answer)
+    }
+
+    /// Waits until one of `names` has logged `text`.
+    pub fn wait_logged(&self, names: &[&str], text: &str) -> Result<()> {
+        eventually_blocking(text, self.timeout, || {
+            ensure!(names.iter().any(|name| self.member(name).log().contains(text)), "not logged");
+            Ok(())
+        })
     }
 
     /// Waits until `names` have loaded their logs and have no leader.

@@ -17,7 +17,10 @@ use crate::centers::{
         ActionResult, Archive, DivergenceLine, DivergenceRequest, DivergenceSummary, LostWrite,
         MembershipEntry, PeerContact, Phase, RaftReport,
     },
-    rules::promotion::Promise,
+    rules::{
+        promotion::Promise,
+        proof::{Doubt, Proof},
+    },
 };
 
 const PRIMARY: [&str; 4] = ["p1", "p2", "d1", "d2"];
@@ -56,6 +59,12 @@ struct World {
     blocked: Option<String>,
     /// How many more reports name no leader, as during a handover.
     leaderless_reports: usize,
+    /// The durability settings of every member.
+    settings: Vec<String>,
+    /// Whether no member has served since its process started.
+    has_restarted: bool,
+    /// Whether every member has applied that the cluster goes on alone.
+    is_alone: bool,
 }
 
 impl World {
@@ -85,6 +94,7 @@ impl World {
             leader: self.live_leader().filter(|_| self.leaderless_reports == 0),
             last_log_index: last_index,
             ack_set: ack_set.clone(),
+            alarms: self.is_alone.then(|| "ALONE".to_owned()).into_iter().collect(),
             promotions: self.promotions.clone(),
             members: self.membership.iter().map(entry).collect(),
             unreachable_peers: self.blocked.iter().filter(|_| !is_blocked).cloned().collect(),
@@ -97,6 +107,7 @@ impl World {
             ack_sets: vec![ack_set],
             is_ack_set_applied: true,
             voters: (1..=5).collect(),
+            is_alone: self.is_alone,
             ..LogSummary::default()
         });
         let contact = |other: &Machine| PeerContact {
@@ -115,6 +126,8 @@ impl World {
             cluster_id: promise.epoch + 1,
             member_id: id,
             has_data: true,
+            has_served: !self.has_restarted,
+            durability_settings: self.settings.clone(),
             epoch: promise.epoch,
             fenced_epoch: promise.fenced_epoch,
             newest_epoch: promise.newest_epoch,
@@ -272,7 +285,13 @@ impl Members for Fake {
 impl Fake {
     /// The example deployment, in which p2 has the longest log and r2 the longest remote one.
     fn start() -> (Self, Coordinator) {
-        let (fake, manifest) = (Self::default(), Manifest::parse(EXAMPLE).unwrap());
+        Self::start_with("")
+    }
+
+    /// The same, with more `lines` in the manifest.
+    fn start_with(lines: &str) -> (Self, Coordinator) {
+        let fake = Self::default();
+        let manifest = Manifest::parse(&format!("{EXAMPLE}{lines}\n")).unwrap();
         let machine = |(id, member): (u64, CenterMember)| {
             let last_index = [0, 8, 9, 8, 8, 5, 6, 5][usize::try_from(id).unwrap()];
             let (promise, archives) = Default::default();
@@ -282,6 +301,7 @@ impl Fake {
             machines: (1..).zip(rendered::center_members(&manifest)).map(machine).collect(),
             membership: (1..=7).map(|id| (id, id <= 5)).collect(),
             leader: 1,
+            settings: rendered::durability_settings(&manifest),
             ..World::default()
         };
         (fake.clone(), Coordinator::new(&manifest, fake))
@@ -306,7 +326,7 @@ async fn lose_and_recover(fault: Option<(usize, Fault)>) -> usize {
     fake.world.lock().fault = fault;
     fake.world.lock().set_up(&PRIMARY, false);
     let promote =
-        async || coordinator.plan_promotion("remote", DataLoss::Refuse).await?.run().await;
+        async || coordinator.plan_promotion("remote", DataLoss::PrimaryIsDown).await?.run().await;
     let promoted = fake.complete(promote).await;
     assert_eq!((promoted.epoch, &*promoted.leader), (1, "r2"), "{fault:?}");
     assert_eq!(fake.world.lock().voters(), ["r1", "r2", "r3"], "{fault:?}");
@@ -344,7 +364,13 @@ async fn promotion_and_failback_survive_a_fault_at_every_action() {
 async fn failback_replaces_a_fenced_voter_before_it_adds_members() {
     let (fake, coordinator) = Fake::start();
     fake.world.lock().set_up(&PRIMARY, false);
-    coordinator.plan_promotion("remote", DataLoss::Refuse).await.unwrap().run().await.unwrap();
+    coordinator
+        .plan_promotion("remote", DataLoss::PrimaryIsDown)
+        .await
+        .unwrap()
+        .run()
+        .await
+        .unwrap();
     // A second promotion is abandoned after it has fenced r1.
     fake.world.lock().machines[4].promise.fence(2).unwrap();
     fake.world.lock().set_up(&PRIMARY, true);
@@ -356,7 +382,13 @@ async fn failback_replaces_a_fenced_voter_before_it_adds_members() {
 async fn failback_names_the_links_that_it_waits_for() {
     let (fake, coordinator) = Fake::start();
     fake.world.lock().set_up(&PRIMARY, false);
-    coordinator.plan_promotion("remote", DataLoss::Refuse).await.unwrap().run().await.unwrap();
+    coordinator
+        .plan_promotion("remote", DataLoss::PrimaryIsDown)
+        .await
+        .unwrap()
+        .run()
+        .await
+        .unwrap();
     fake.world.lock().set_up(&PRIMARY, true);
     fake.world.lock().blocked = Some("d1".to_owned());
     let world = Arc::clone(&fake.world);
@@ -376,7 +408,7 @@ async fn survivor_is_fenced_only_if_the_promotion_can_finish() {
     let check = async |lost: usize| {
         let (fake, coordinator) = Fake::start();
         fake.world.lock().set_up(&["p1", "d1", "d2"], false);
-        let plan = coordinator.plan_promotion("remote", DataLoss::Refuse).await.unwrap();
+        let plan = coordinator.plan_promotion("remote", DataLoss::PrimaryIsDown).await.unwrap();
         fake.world.lock().set_up(&["r1", "r2", "r3"][..lost], false);
         let result = plan.run().await;
         let is_fenced = fake.world.lock().machines[1].promise.fenced_epoch > 0;
@@ -415,6 +447,36 @@ async fn refusals_are_typed_and_change_nothing() {
         *leader = machines[0].id;
     }
     assert_eq!(coordinator.plan_failback(&[]).await.unwrap_err().reason(), &Cause::NotPromoted);
+}
+
+#[tokio::test]
+async fn promotion_needs_a_proof_or_a_consent_that_covers_the_doubt() {
+    use DataLoss::{Accept, PrimaryIsDown, Refuse};
+    type Case = (&'static str, fn(&mut World), Result<Proof, Doubt>, &'static [DataLoss]);
+    let cases: [Case; 6] = [
+        ("durability: quorum", |it| it.has_restarted = true, Ok(Proof::NotPromised), &[]),
+        ("durability: site", |_| {}, Ok(Proof::NeverAlone), &[]),
+        ("durability: site", |it| it.has_restarted = true, Err(Doubt::Restarted), &[Refuse]),
+        ("durability: site", |it| it.settings.clear(), Err(Doubt::Settings), &[Refuse]),
+        ("", |_| {}, Err(Doubt::MayBeAlone), &[Refuse]),
+        ("", |it| it.is_alone = true, Err(Doubt::WasAlone), &[Refuse, PrimaryIsDown]),
+    ];
+    let check = async |((lines, change, proof, refused), data_loss): (Case, DataLoss)| {
+        let (fake, coordinator) = Fake::start_with(lines);
+        fake.world.lock().set_up(&PRIMARY, false);
+        change(&mut fake.world.lock());
+        let planned = coordinator.plan_promotion("remote", data_loss).await;
+        if refused.contains(&data_loss) {
+            assert_eq!(planned.unwrap_err().reason(), &Cause::Unproven(proof.unwrap_err()));
+            assert_eq!(fake.world.lock().actions, 0);
+        } else {
+            let plan = planned.unwrap();
+            assert_eq!(plan.proof(), proof, "{data_loss:?}");
+            assert_eq!(plan.run().await.unwrap().epoch, 1, "{proof:?} {data_loss:?}");
+        }
+    };
+    let consents = |case: Case| [Refuse, PrimaryIsDown, Accept].map(|it| (case.clone(), it));
+    join_all(cases.into_iter().flat_map(consents).map(check)).await;
 }
 
 #[tokio::test]
