@@ -29,7 +29,10 @@ pub use crate::centers::{
         promotion::Shortfall,
         proof::{Doubt, Proof},
     },
-    status::{Assessment, Health, MemberAssessment, MemberState, NextStep, Problem, ProblemKind},
+    status::{
+        Assessment, Failover, Health, MemberAssessment, MemberState, NextStep, Problem,
+        ProblemKind, SiteOutlook, SitesAssessment, SyncState, TiebreakerState, WritesAtRisk,
+    },
 };
 
 /// The messages of the recovery API, for implementations of [`Members`].

@@ -291,6 +291,7 @@ impl Member {
             *recovery.encryption.lock() = Arc::clone(member.client.encryption());
             *recovery.kubernetes.lock() = member.client.kubernetes().clone();
             *recovery.usage.lock() = Arc::clone(member.client.usage());
+            member.diagnostics.source.tiebreaker.clone_from(&recovery.tiebreaker);
         }
         if let Some(bound) = metrics_frontend {
             let handle =

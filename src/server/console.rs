@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use serde::Serialize;
-use tripod_common::durability::{Durability, Policy, WhenSiteLost};
 use tripod_raft::MemberStatus;
 
 use super::{report, supervisor::Recovery};
@@ -106,7 +105,7 @@ fn observe_polled(recovery: &Recovery, cluster: ClusterReport) -> Observations {
         cluster: local.cluster.clone(),
         primary_site,
         durability: Expected {
-            policy: policy(&local),
+            policy: recovery.config.policy(),
             settings: local.durability_settings.clone(),
             is_spread: layout.is_spread,
         },
@@ -115,17 +114,6 @@ fn observe_polled(recovery: &Recovery, cluster: ClusterReport) -> Observations {
         members: members.collect(),
         time: jiff::Timestamp::now(),
         ..Observations::default()
-    }
-}
-
-/// Returns the policy that `report` describes. The assessment treats `block` like `fail`.
-fn policy(report: &MemberReport) -> Policy {
-    let has = |line: &str| report.durability_settings.iter().any(|it| it == line);
-    let (is_site, falls_back) = (has("default-durability: site"), has("when-site-lost: fall-back"));
-    Policy {
-        default: if is_site { Durability::Site } else { Durability::Quorum },
-        when_site_lost: if falls_back { WhenSiteLost::FallBack } else { WhenSiteLost::Fail },
-        has_tiebreaker: report.tiebreaker.is_some(),
     }
 }
 
@@ -178,22 +166,4 @@ fn observe_membership(client: &Service, overview: Option<&Overview>) -> Observat
     let mut members: Vec<Observation> = status.members.iter().map(observe).collect();
     members.sort_by(|a, b| (&a.site, &a.center, &a.name).cmp(&(&b.site, &b.center, &b.name)));
     Observations { members, time: jiff::Timestamp::now(), ..Observations::default() }
-}
-
-#[cfg(test)]
-mod tests {
-    use tripod_common::durability::settings;
-
-    use super::*;
-
-    #[test]
-    fn policy_is_read_from_the_reported_settings() {
-        for (default, when_site_lost) in
-            [(Durability::Site, WhenSiteLost::FallBack), (Durability::Quorum, WhenSiteLost::Fail)]
-        {
-            let durability_settings = settings(default, when_site_lost, "");
-            let report = MemberReport { durability_settings, ..MemberReport::default() };
-            assert_eq!(policy(&report), Policy { default, when_site_lost, has_tiebreaker: false });
-        }
-    }
 }

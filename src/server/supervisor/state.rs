@@ -93,7 +93,7 @@ impl Polled {
 /// State shared by the supervisor, the peer pollers and the recovery API.
 pub(in crate::server) struct Recovery {
     /// The configuration that the process started with.
-    pub(super) config: Config,
+    pub(in crate::server) config: Config,
     /// The same, with the members and centers of the last reload. Locked while `layout` changes.
     pub(super) reloaded: Mutex<Config>,
     pub(in crate::server) layout: SharedLayout,
