@@ -3,16 +3,17 @@
 
 use std::sync::Arc;
 
+use tokio::time::{sleep, timeout};
 use tripod_raft::RaftNode;
 use tripod_storage::command::{AlarmKind, Command};
 
 use super::{
-    durability::{CONFIRM_TIMEOUT, wait_not_promoted},
+    durability::{CONFIRM_TIMEOUT, is_available, wait_not_promoted},
     tiebreaker::Tiebreaker,
 };
 use crate::centers::{
     protocol::Grant,
-    rules::tiebreaker::{Step, may_go_alone},
+    rules::tiebreaker::{Step, is_promoted, may_go_alone},
 };
 
 /// Commits `command` only in `term`, so that a stalled, deposed leader cannot change what its successor
@@ -40,8 +41,11 @@ pub(super) async fn take(
     commit(node, term, Command::Noop).await?;
     if let Some((tiebreaker, reading)) = reading {
         if step == Step::Attest && !is_alone() {
-            let confirmed = tokio::time::timeout(CONFIRM_TIMEOUT, wait_not_promoted(node)).await;
-            confirmed.map_err(|_| "the remote site has not confirmed the latest writes")?;
+            tokio::select! {
+                biased;
+                () = wait_not_promoted(node) => {}
+                () = wait_silent(node) => return Err("the remote site does not confirm writes".into()),
+            }
             return tiebreaker.swap(reading, Grant::InSync).await;
         }
         if step == Step::Attest || !may_go_alone(reading.grant.as_ref(), is_alone()) {
@@ -57,4 +61,36 @@ pub(super) async fn take(
         tracing::info!("no longer going on alone; writes wait for the remote site again");
     }
     Ok(())
+}
+
+/// Waits until a confirmation has taken too long, or the leader should rather think of going on alone.
+async fn wait_silent(node: &RaftNode) {
+    let ack_set = node.state().read().remote_members().to_vec();
+    let silent = async {
+        while is_available(&ack_set, &node.status(), node.config().election_timeout()) {
+            sleep(node.config().heartbeat_interval()).await;
+        }
+    };
+    let _ = timeout(CONFIRM_TIMEOUT, silent).await;
+}
+
+/// On the leader of the promoted `site`, makes the record say so, if the promotion could not or the
+/// tiebreaker has restarted since. It could otherwise let the old epoch start and go on alone.
+pub(super) async fn announce_promotion(
+    node: &RaftNode,
+    term: u64,
+    tiebreaker: &Arc<Tiebreaker>,
+    site: String,
+) -> Result<(), String> {
+    let Some(cluster_id) = tiebreaker.recorded_cluster() else { return Ok(()) };
+    let known = tiebreaker.report(cluster_id);
+    if is_promoted(known.grant.as_ref()) || known.error.is_some() {
+        return Ok(());
+    }
+    let reading = tiebreaker.read(cluster_id).await?;
+    commit(node, term, Command::Noop).await?;
+    if node.state().read().promoted_site().is_none() {
+        return Ok(());
+    }
+    tiebreaker.swap(reading, Grant::Forced(site)).await
 }

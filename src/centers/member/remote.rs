@@ -4,7 +4,7 @@
 //! REMOTE alarm while they are unavailable, and keeps the tiebreaker informed. [`next_ack_set`] and
 //! [`next_step`] decide.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 use tripod_common::durability::Policy;
@@ -136,16 +136,21 @@ impl RemoteTracker {
         policy: Policy,
         tiebreaker: Option<&Arc<Tiebreaker>>,
     ) -> Result<(), String> {
-        let (ack_set, is_promoted, is_alone, can_record) = {
+        let (ack_set, promoted, is_alone, can_record) = {
             let state = node.state().read();
-            let (is_promoted, is_alone) =
-                (state.promoted_site().is_some(), state.has_alarm(AlarmKind::Alone));
-            (state.remote_members().to_vec(), is_promoted, is_alone, can_record_alone(&state))
+            let (promoted, is_alone) =
+                (state.promoted_site().map(str::to_owned), state.has_alarm(AlarmKind::Alone));
+            (state.remote_members().to_vec(), promoted, is_alone, can_record_alone(&state))
         };
+        let is_promoted = promoted.is_some();
+        // Members of an older build still wait for the ack set. So do those that know already that a site
+        // has been removed.
+        let sites: BTreeSet<_> = status.members.values().map(|it| &it.peer.site).collect();
+        let is_spread = layout.is_spread && (can_record || ack_set.is_empty()) && sites.len() != 2;
         let remote = remote_member_ids(status, &layout.preference);
         // A failback may leave out remote members that are lost.
         let expected = if is_promoted { 0 } else { layout.remote_members };
-        let next = match layout.is_spread {
+        let next = match is_spread {
             true => (!ack_set.is_empty()).then(Vec::new),
             false => self.next_ack_set(&ack_set, &remote, expected, status),
         };
@@ -159,10 +164,13 @@ impl RemoteTracker {
         }
         // Without a remote site, or on a promoted one, there is nothing to wait for.
         let is_expected = !remote.is_empty() || policy.falls_back() && expected > 0;
-        let is_needed = is_expected && !is_promoted && !layout.is_spread;
+        let is_needed = is_expected && !is_promoted && !is_spread;
         let link = self.link(node, status, is_needed.then_some(&ack_set), policy, is_alone);
         // The remote site cannot take over before it has ever confirmed a write.
         let granting = tiebreaker.filter(|_| !ack_set.is_empty() && !is_promoted);
+        if let Some((tiebreaker, site)) = tiebreaker.zip(promoted) {
+            alone::announce_promotion(node, self.term, tiebreaker, site).await?;
+        }
         if can_record {
             self.step(node, policy, granting, is_alone, link).await;
             let cluster_id = node.config().cluster_id;

@@ -68,10 +68,12 @@ struct Answer {
 }
 
 impl Answer {
+    fn record(&self) -> Option<Record> {
+        serde_json::from_slice(&STANDARD.decode(self.value.as_ref()?).ok()?).ok()
+    }
+
     fn grant(&self, cluster_id: u64) -> Option<Grant> {
-        let json = STANDARD.decode(self.value.as_ref()?).ok()?;
-        let record: Record = serde_json::from_slice(&json).ok()?;
-        record.grant_for(cluster_id, self.incarnation).cloned()
+        self.record()?.grant_for(cluster_id, self.incarnation).cloned()
     }
 }
 
@@ -126,6 +128,11 @@ impl Tiebreaker {
             grant: last.as_ref().ok().and_then(|answer| answer.grant(cluster_id)),
             error: last.err().or(write_error.map(|(_, error)| error)),
         }
+    }
+
+    /// Returns the ID of the cluster that the last record was about, if there was one.
+    pub(super) fn recorded_cluster(&self) -> Option<u64> {
+        Some(self.last.lock().as_ref().ok()?.record()?.cluster_id)
     }
 
     /// Returns whether the last read succeeded.

@@ -17,7 +17,7 @@ use tripod_raft::{LogPosition, LogSummary};
 use tripod_storage::command::AlarmKind;
 
 use super::{durability::majority, switchover, tiebreaker::may_go_alone};
-use crate::centers::protocol::{Decision, MemberReport, Primary, Voter};
+use crate::centers::protocol::{Decision, Grant, MemberReport, Primary, Voter};
 
 /// Upper bound for epochs, which leaves room for further promotions.
 const EPOCH_MAX: u64 = u32::MAX as u64;
@@ -156,12 +156,16 @@ pub fn next_epoch(members: &[MemberReport]) -> u64 {
 }
 
 /// Returns whether a promotion is past the point of no return: a majority of the remote members is
-/// fenced, and its decision may have been persisted. A leader of the old epoch no longer prevents it.
+/// fenced, and its decision may have been persisted or the tiebreaker has granted it. A leader of the old
+/// epoch no longer prevents it.
 #[must_use]
 pub fn is_irrevocable(sites: Sites<'_>, members: &[MemberReport]) -> bool {
     let is_stopped = |member: &&MemberReport| member.is_fenced() || member.decision.is_some();
     let stopped: Vec<_> = members.iter().filter(is_stopped).cloned().collect();
-    stopped.iter().any(|member| member.decision.is_some())
+    let is_granted = |member: &MemberReport| {
+        member.tiebreaker.iter().any(|it| it.grant == Some(Grant::Promoted(member.site.clone())))
+    };
+    stopped.iter().any(|member| member.decision.is_some() || is_granted(member))
         && check_majority(sites, &stopped).is_ok()
 }
 

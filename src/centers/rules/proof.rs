@@ -59,6 +59,9 @@ pub enum Doubt {
     /// The log or the tiebreaker says that the primary site went on alone.
     #[error("the primary site has gone on alone, and the remote site has not caught up since")]
     WasAlone,
+    /// A failback has moved the votes, but writes do not wait for the remote site yet.
+    #[error("a failback has not finished, so the primary site has acknowledged writes alone")]
+    FailingBack,
     /// No site has a majority of the voters.
     #[error(
         "this cluster survives the loss of any one site without a promotion, and a write may be only \
@@ -71,7 +74,7 @@ impl Doubt {
     /// Returns whether the operator's word that the primary site is down, and was not alone, removes it.
     #[must_use]
     pub fn can_be_vouched_for(&self) -> bool {
-        !matches!(self, Self::WasAlone | Self::ThreeSites)
+        !matches!(self, Self::WasAlone | Self::FailingBack | Self::ThreeSites)
     }
 }
 
@@ -128,8 +131,10 @@ pub fn prove(
     };
     // A failback moves the votes before it ends the promotion.
     let is_failing_back = || {
-        let remote = counted(&|member| sites.is_remote(member));
-        log.voters.len() > sites.remote_members || remote < majority(log.voters.len())
+        let present = members.iter().filter(|it| sites.is_remote(it) && it.has_data).count();
+        let remote_max =
+            counted(&|it| sites.is_remote(it)) + sites.remote_members.saturating_sub(present);
+        log.voters.len() > remote_max
     };
     let differs = |member: &MemberReport| {
         member.peer_settings_differ || member.durability_settings != *settings
@@ -138,11 +143,13 @@ pub fn prove(
         return Err(Doubt::ThreeSites);
     } else if policy.default == Durability::Quorum || log.is_promoted && !is_failing_back() {
         return Ok(Proof::NotPromised);
+    } else if log.is_promoted {
+        Doubt::FailingBack
     } else if log.is_alone || policy.has_tiebreaker && *grant == Ok(Some(Grant::Alone)) {
         Doubt::WasAlone
     } else if members.iter().any(differs) {
         Doubt::Settings
-    } else if log.is_promoted || policy.falls_back() && !policy.has_tiebreaker {
+    } else if policy.falls_back() && !policy.has_tiebreaker {
         Doubt::MayBeAlone
     } else if !has_stayed_up(sites, members) {
         Doubt::Restarted
@@ -239,6 +246,6 @@ mod tests {
         };
         assert_eq!(check(PLAIN, &[1, 2], promoted, None), Ok(Proof::NotPromised));
         let failing_back: fn(&mut MemberReport) = |it| it.log.as_mut().unwrap().is_promoted = true;
-        assert_eq!(check(FAIL, &[1, 2, 3], failing_back, None), Err(Doubt::MayBeAlone));
+        assert_eq!(check(FAIL, &[1, 2, 3], failing_back, None), Err(Doubt::FailingBack));
     }
 }

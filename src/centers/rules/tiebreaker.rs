@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use tripod_common::durability::Policy;
 
-use super::promotion::Sites;
+use super::promotion::{Sites, is_irrevocable};
 use crate::centers::protocol::{Grant, MemberReport};
 
 /// The delays of a failover, which follow from the election timeout in it.
@@ -136,12 +136,15 @@ pub fn takeover_delay(
             && member.has_data
             && member.tiebreaker.as_ref().is_some_and(|it| it.error.is_none())
     };
-    let mut remote = peers.iter().chain([local]).filter(|member| sites.is_remote(member));
-    if !can_lead(local) || remote.any(|member| member.leader().is_some()) {
+    let all = [peers, std::slice::from_ref(local)].concat();
+    // The link has returned too late: the leader can get neither a confirmation nor a grant.
+    let is_begun = is_irrevocable(sites, &all);
+    let has_leader = all.iter().any(|member| sites.is_remote(member) && member.leader().is_some());
+    if !can_lead(local) || has_leader && !is_begun {
         return None;
     }
     let turn = peers.iter().filter(|peer| can_lead(peer) && peer.name < local.name).count();
-    let timeouts = if peers.iter().all(|peer| sites.is_remote(peer)) { 3 } else { 30 };
+    let timeouts = if is_begun || peers.iter().all(|peer| sites.is_remote(peer)) { 3 } else { 30 };
     Some(election_timeout * u32::try_from(timeouts + 20 * turn).ok()?)
 }
 
@@ -214,12 +217,22 @@ mod tests {
             ("r2", member("r1"), Some(23)),
             ("r2", MemberReport { has_data: false, ..member("r1") }, Some(3)),
             ("r1", member("p1"), Some(30)),
-            ("r1", MemberReport { raft, ..member("r2") }, None),
+            ("r1", MemberReport { raft: raft.clone(), ..member("r2") }, None),
             ("p1", member("p2"), None),
         ] {
             let timing = Timing(Duration::from_secs(1));
             let delay = takeover_delay(sites, timing, &member(local), &[peer]);
             assert_eq!(delay, want_s.map(Duration::from_secs), "{local}");
+        }
+        let fenced = |name, grant| {
+            let tiebreaker = Some(TiebreakerReport { grant: Some(grant), error: None });
+            MemberReport { fenced_epoch: 1, tiebreaker, ..member(name) }
+        };
+        for (grant, goes_on) in [(Grant::Promoted("west".into()), true), (Grant::Alone, false)] {
+            let peers =
+                [fenced("r2", grant.clone()), MemberReport { raft: raft.clone(), ..member("r3") }];
+            let delay = takeover_delay(sites, Timing(Duration::ZERO), &fenced("r1", grant), &peers);
+            assert_eq!(delay.is_some(), goes_on, "r3 has heard the leader again");
         }
     }
 }

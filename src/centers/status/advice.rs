@@ -6,7 +6,7 @@
 use serde::Serialize;
 
 use super::{
-    Failover, MemberState, Problem, ProblemKind, SyncState,
+    Failover, MemberState, Problem, ProblemKind, SyncState, TiebreakerState,
     evidence::{in_state, lost_data, unexpected_members},
     sites,
     view::View,
@@ -188,8 +188,14 @@ fn go_alone(view: &View<'_>) -> Option<NextStep> {
     let is_down = running.count() < majority(view.sites().remote_members);
     let reason = "Check the remote site, and bring it back if you can. Only if it is down, and \
                   has not been promoted, go on without it.";
-    (is_down && sites::state(view) == SyncState::RefusingWrites)
-        .then(|| step(reason, center_command(view, "go-alone")))
+    let next = match sites::tiebreaker(view) {
+        Some(TiebreakerState::Promoted) => step(
+            "The tiebreaker has let the remote site take over. Check it from a machine that can reach it.",
+            center_command(view, "status"),
+        ),
+        _ => step(reason, center_command(view, "go-alone")),
+    };
+    (is_down && sites::state(view) == SyncState::RefusingWrites).then_some(next)
 }
 
 pub(super) fn fail_back(view: &View<'_>, case: &Case<'_>) -> NextStep {

@@ -72,6 +72,13 @@ async fn go_alone(recovery: &Recovery, node: &RaftNode) -> Result<(), ApiError> 
     if !node.state().read().has_alarm(AlarmKind::Remote) {
         return Err(ApiError::conflict("the remote site confirms writes again"));
     }
+    let (current, needed) = (node.cluster_version(), Command::Alone(true).min_cluster_version());
+    if current < needed {
+        return Err(ApiError::conflict(format!(
+            "it needs cluster version {needed}, but the cluster is at {current}; write with 'quorum' \
+             durability until all members run again, without a lower cluster-version-max"
+        )));
+    }
     if let Some(tiebreaker) = &recovery.tiebreaker
         && let Ok(reading) = tiebreaker.read(node.config().cluster_id).await
     {
