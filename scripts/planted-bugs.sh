@@ -65,11 +65,12 @@ search() {
 
 total=${#bugs[@]}
 search 1 "$first_seeds"
-# These ranges are quicker, and search recovery, handovers and self-repair more densely.
+# These ranges are quicker, and search failovers, recovery, handovers and self-repair more densely.
+search 1015000001 100
 search 1000000001 100
 search 1010000001 100
 search 1012000001 150
 search $((first_seeds + 1)) $((seeds_max - first_seeds))
-for bug in "${bugs[@]}"; do printf '%-26s not found in %d seeds\n' "$bug" $((seeds_max + 350)); done
+for bug in "${bugs[@]}"; do printf '%-26s not found in %d seeds\n' "$bug" $((seeds_max + 450)); done
 echo "$total planted bugs, ${#bugs[@]} not found"
 [ ${#bugs[@]} = 0 ]

@@ -20,6 +20,7 @@ const USAGE: &str = "usage: scripts/simulate.sh FIRST COUNT [OPTION]...
   --stop       stop at the first violation
   --stats      print the totals of operations and faults
   --jobs=N     run N seeds at once; by default, one per core
+  --named      give several centers two sites and a named durability, as the regression seeds need
   --variant=N  keep each scenario, but change the delays and the order of threads";
 /// Selects bugs in `planted.patch`. It has no effect on an unpatched tree.
 const PLANTED_BUG: &str = "PLANTED_BUG";
@@ -47,14 +48,17 @@ pub(crate) fn main(arguments: &[String]) -> ExitCode {
         flag[name.len()..].parse::<u16>().ok().filter(|_| flags.remove(flag))
     });
     let variant = variant.unwrap_or(0);
-    let [is_child, logs, stops, has_stats] =
-        ["--run", "--log", "--stop", "--stats"].map(|flag| flags.remove(flag));
+    let [is_child, logs, stops, has_stats, is_named] =
+        ["--run", "--log", "--stop", "--stats", "--named"].map(|flag| flags.remove(flag));
     match numbers.as_deref() {
-        Some(&[seed]) if is_child && flags.is_empty() => director::run(seed, variant, logs),
+        Some(&[seed]) if is_child && flags.is_empty() => {
+            director::run(seed, variant, is_named, logs)
+        }
         Some(&[first, count @ (1..)]) if flags.is_empty() && first.checked_add(count).is_some() => {
             let cores = std::thread::available_parallelism().map_or(1, usize::from);
             let jobs = jobs.map_or(cores, usize::from).max(1);
-            let totals = run_all(first, count, jobs, stops, |seed| run_one(seed, variant, logs));
+            let totals =
+                run_all(first, count, jobs, stops, |seed| run_one(seed, variant, is_named, logs));
             let are_in =
                 |seeds: std::ops::Range<u64>| seeds.start <= first && first + count <= seeds.end;
             let effects = match are_in(director::LINK_SEEDS) {
@@ -70,6 +74,9 @@ pub(crate) fn main(arguments: &[String]) -> ExitCode {
                 false if are_in(director::REPAIR_SEEDS) => crate::self_repair::EFFECTS.into(),
                 false if are_in(director::FOUNDING_SEEDS) => vec![crate::self_repair::EFFECTS[6]],
                 false if are_in(director::PROMOTION_SEEDS) => crate::interrupted::EFFECTS.into(),
+                false if are_in(director::FAILOVER_SEEDS) => {
+                    [&crate::failover::EFFECTS[..], &crate::tiebreaker::EFFECTS].concat()
+                }
                 false => {
                     faults::effects(are_in(director::STORMS), are_in(director::PLANNED)).collect()
                 }
@@ -129,12 +136,13 @@ fn print(line: impl std::fmt::Display) {
 }
 
 /// Returns whether the seed has passed, and its output.
-fn run_one(seed: u64, variant: u16, logs: bool) -> (bool, String) {
+fn run_one(seed: u64, variant: u16, is_named: bool, logs: bool) -> (bool, String) {
     let variant = (variant != 0).then(|| format!("--variant={variant}"));
+    let options: Vec<_> = variant.into_iter().chain(is_named.then(|| "--named".into())).collect();
     // This path still works if the executable is rebuilt during a batch.
     let mut command = Command::new("/proc/self/exe");
     command.env_clear().args(["--run", &seed.to_string()]).args(logs.then_some("--log"));
-    command.args(&variant).envs(std::env::vars_os().filter(|(name, _)| name == PLANTED_BUG));
+    command.args(&options).envs(std::env::vars_os().filter(|(name, _)| name == PLANTED_BUG));
     let (running, ended) = mpsc::channel::<()>();
     std::thread::spawn(move || {
         while ended.recv_timeout(Duration::from_secs(120)) == Err(RecvTimeoutError::Timeout) {
@@ -148,8 +156,8 @@ fn run_one(seed: u64, variant: u16, logs: bool) -> (bool, String) {
         text += &format!("seed {seed} violation: crash: {}\n", output.status);
     }
     if !output.status.success() {
-        let variant = variant.map(|flag| format!(" {flag}")).unwrap_or_default();
-        text += &format!("  replay: scripts/simulate.sh {seed} 1 --log{variant}\n");
+        let options = [&["--log".to_owned()], &options[..]].concat().join(" ");
+        text += &format!("  replay: scripts/simulate.sh {seed} 1 {options}\n");
     }
     (output.status.success(), text)
 }

@@ -86,7 +86,8 @@ pub(crate) fn check(status: &Assessment, Truth { faulty, faults, first_leaders }
     }
     for alarm in &status.alarms {
         let is_true = match alarm.as_str() {
-            "REMOTE" => waiting & scenario().remote_site() != 0,
+            "REMOTE" | "ALONE" => waiting & scenario().remote_site() != 0,
+            "TIEBREAKER" => scenario().tiebreaker().is_some_and(|it| is_poor([leaders, 1 << it])),
             "CORRUPT" => world::with(|world| world.has_amnesia),
             _ => false,
         };

@@ -17,16 +17,16 @@ use tripod_proto::{
 };
 use tripod_test_support::{
     client::{Client, open_ended},
-    history::{Change, Operation, Outcome, Pair},
+    history::{Action, Change, Observed, Operation, Outcome, Pair},
     random::Random,
     workload,
 };
 
 use crate::{
     member::{self, Serving},
-    os::{self, MILLISECOND, MachineId, SECOND},
+    os::{self, MILLISECOND, MachineId, Machines, SECOND},
     safety::{self, Held, Request, Watched},
-    scenario::{certificate_files, each},
+    scenario::{REMOTE_CENTER, Sites, Workload, certificate_files, each},
     world::{self, scenario},
 };
 
@@ -74,15 +74,27 @@ pub(crate) async fn put_at_quorum(client: &Client, key: String, value: Vec<u8>) 
     Ok(client.kv().put(request).await?.into_inner().header.context("no header")?.revision)
 }
 
+/// Returns whether each of two sites has two more clients, which use only its members.
+fn has_local_clients() -> bool {
+    matches!(scenario().layout, Sites::Default | Sites::Tiebreaker)
+}
+
 /// Starts one process per center.
 pub(crate) fn start(random: &mut Random) {
     for center in 0..scenario().centers {
         let mut random = random.fork();
         os::spawn(scenario().members + center, async move || {
             let (workload, centers) = (&scenario().workload, scenario().centers);
-            let mut session = || Session::new(random.fork());
+            // They keep using a site that is cut off. The reader never waits for a write.
+            if has_local_clients() && center % REMOTE_CENTER == 0 {
+                for (id, is_reader) in (workload.clients + center..).zip([false, true]) {
+                    let session = Session::new(scenario().site_of(center), random.fork());
+                    spawn_local(use_keys(id, is_reader, session));
+                }
+            }
+            let mut session = || Session::new(Machines::MAX, random.fork());
             for id in (center..workload.clients).step_by(centers) {
-                spawn_local(use_keys(id, session()));
+                spawn_local(use_keys(id, false, session()));
             }
             spawn_local(watch(session()));
             if center == 0 {
@@ -112,14 +124,16 @@ pub(crate) fn start(random: &mut Random) {
 /// A client, which uses one member until a request fails.
 struct Session {
     random: Random,
+    /// It uses other members only if none of these serves clients.
+    preferred: Machines,
     member: MachineId,
     channel: Channel,
 }
 
 impl Session {
-    fn new(mut random: Random) -> Self {
-        let member = any_member(&mut random);
-        Self { random, member, channel: channel(member, TIMEOUT) }
+    fn new(preferred: Machines, mut random: Random) -> Self {
+        let member = any_member(preferred, &mut random);
+        Self { random, preferred, member, channel: channel(member, TIMEOUT) }
     }
 
     fn client(&self) -> Client {
@@ -132,7 +146,7 @@ impl Session {
 
     async fn switch(&mut self) {
         os::sleep(100 * MILLISECOND + self.random.bits() % (200 * MILLISECOND)).await;
-        *self = Self::new(self.random.fork());
+        *self = Self::new(self.preferred, self.random.fork());
     }
 
     /// Waits for up to `time`, and while the workload is stopped.
@@ -173,35 +187,62 @@ impl Session {
     }
 }
 
-fn any_member(random: &mut Random) -> MachineId {
+fn any_member(preferred: Machines, random: &mut Random) -> MachineId {
     let voters = each(member::wanted()).filter(|id| scenario().is_voter(*id));
     // A learner serves clients only after a promotion.
     let promoted = each(member::select(|it| it.serving.is_some_and(|it| it.is_promoted)));
-    *random.pick(&voters.chain(promoted).collect::<Vec<_>>())
+    let mut members: Vec<_> = voters.chain(promoted).collect();
+    if members.iter().any(|id| preferred >> id & 1 == 1) {
+        members.retain(|id| preferred >> id & 1 == 1);
+    }
+    *random.pick(&members)
 }
 
-async fn use_keys(id: usize, mut session: Session) {
+/// Returns the revision, what was observed, and whether a put was confirmed by the remote site.
+async fn perform(client: &Client, action: &Action, prev_kv: bool) -> Result<(i64, Observed, bool)> {
+    let Action::Put { key, value } = action.clone() else {
+        let (revision, observed) = workload::perform(client, action, prev_kv).await?;
+        return Ok((revision, observed, false));
+    };
+    let put =
+        pb::PutRequest { key: key.into(), value: value.into(), prev_kv, ..Default::default() };
+    let response = client.kv().put(put).await?.into_inner();
+    let previous = response.prev_kv.as_ref().map(Pair::from);
+    let observed = if prev_kv { Observed::Replaced(previous) } else { Observed::Wrote };
+    let header = response.header.context("no header")?;
+    let is_in_sync = header.durability() == pb::Durability::Site;
+    world::with(|world| world.count("writes acknowledged in sync", is_in_sync.into()));
+    Ok((header.revision, observed, is_in_sync))
+}
+
+async fn use_keys(id: usize, is_reader: bool, mut session: Session) {
     let mut mod_revisions = [0; workload::KEYS];
-    for number in (id as u64..).step_by(scenario().workload.clients) {
-        session.pause(scenario().workload.think_time).await;
+    let Workload { clients, think_time, .. } = scenario().workload;
+    let think_time = if id < clients { think_time } else { 600 * MILLISECOND };
+    for number in (id as u64..).step_by(clients + 4 * usize::from(has_local_clients())) {
+        session.pause(think_time).await;
         let index = session.random.below(workload::KEYS);
         let action = workload::choose(&mut session.random, index, mod_revisions[index], number);
+        let action = if is_reader { Action::Read { key: action.key().to_owned() } } else { action };
         let (before, called_ns) = (session.serving(), os::now());
         let (returned_ns, outcome) = (u64::MAX, Outcome::Unknown);
         let operation =
             Operation { client: id, called_ns, returned_ns, action: action.clone(), outcome };
         let slot = world::with(|world| {
             world.record.bytes_written += 100;
-            world.record.requests.push(Request { operation, served_by: None });
+            world.record.requests.push(Request { operation, served_by: None, is_in_sync: false });
             world.record.requests.len() - 1
         });
-        match workload::perform(&session.client(), &action, number % 2 == 0).await {
-            Ok((revision, observed)) if before.is_some() && session.serving() == before => {
+        match perform(&session.client(), &action, number % 2 == 0).await {
+            Ok((revision, observed, is_in_sync))
+                if before.is_some() && session.serving() == before =>
+            {
                 mod_revisions[index] = workload::mod_revision_after(revision, &observed);
                 world::with(|world| {
-                    let Request { operation, served_by } = &mut world.record.requests[slot];
-                    operation.outcome = Outcome::Completed { revision, observed };
-                    (operation.returned_ns, *served_by) = (os::now(), before);
+                    let request = &mut world.record.requests[slot];
+                    request.operation.outcome = Outcome::Completed { revision, observed };
+                    request.operation.returned_ns = os::now();
+                    (request.served_by, request.is_in_sync) = (before, is_in_sync);
                 });
             }
             _ => session.switch().await,

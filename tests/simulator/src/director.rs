@@ -14,14 +14,14 @@ use tokio::{sync::watch, task::JoinSet};
 use tripod_test_support::random::Random;
 
 use crate::{
-    clients, equal_links,
+    clients, equal_links, failover,
     faults::{self, Fault, Kind},
     health::{self, Write},
     interrupted, latent, member, operator,
-    os::{self, MILLISECOND, Machines, SECOND, Time, log_uniform},
+    os::{self, LinkFaultKind, MILLISECOND, Machines, SECOND, Time, log_uniform},
     planned, safety,
-    scenario::{Scenario, each},
-    self_repair,
+    scenario::{Scenario, Sites, each},
+    self_repair, tiebreaker,
     world::{self, note, scenario, violation},
 };
 
@@ -58,6 +58,8 @@ pub(crate) const REPAIR_SEEDS: std::ops::Range<u64> = STATUS_SEEDS.end..1_013_00
 pub(crate) const PROMOTION_SEEDS: std::ops::Range<u64> = REPAIR_SEEDS.end..1_014_000_000;
 /// The seeds without a manifest in which a majority starts without its disks, followed by phase 5.
 pub(crate) const FOUNDING_SEEDS: std::ops::Range<u64> = PROMOTION_SEEDS.end..1_015_000_000;
+/// The seeds that run only the losses of sites and links in [failover], and phase 5.
+pub(crate) const FAILOVER_SEEDS: std::ops::Range<u64> = FOUNDING_SEEDS.end..1_016_000_000;
 pub(crate) const POOR_LINKS: [Kind; 4] = [Kind::Delay, Kind::Loss, Kind::Resets, Kind::Narrow];
 /// Faults that take members away for a while.
 pub(crate) const OUTAGES: [Kind; 3] = [Kind::Partition, Kind::Pause, Kind::PowerCut];
@@ -67,12 +69,29 @@ pub(crate) const UNTIL_END: Time = 1_000 * SECOND;
 const RUN_TIME_MAX: Duration = Duration::from_secs(1_800);
 
 /// Simulates `seed`, and exits the process with the result.
-pub(crate) fn run(seed: u64, variant: u16, logs: bool) -> ExitCode {
+pub(crate) fn run(seed: u64, variant: u16, is_named: bool, logs: bool) -> ExitCode {
     let mut random = Random::new(seed).fork();
     let is_planned = PLANNED.contains(&seed) || REPAIR_SEEDS.contains(&seed);
-    let mut draw = || Scenario::new(STORMS.contains(&seed), is_planned, &mut random);
+    let (needs_sites, is_failover) =
+        (PROMOTION_SEEDS.contains(&seed), FAILOVER_SEEDS.contains(&seed));
+    // A draw from `random` would change the scenarios of the regression seeds.
+    let mut own = Random::new(!seed).fork();
+    let sites = Sites::ALL[own.weighted(match () {
+        () if is_named => &[1, 0, 0, 0],
+        () if is_failover => &[8, 8, 72, 12],
+        () if is_planned || needs_sites => &[45, 20, 35, 0],
+        () => &[40, 15, 30, 15],
+    })];
+    let is_storm = STORMS.contains(&seed) || is_failover;
+    let mut draw = || Scenario::new(is_storm, is_planned, sites, &mut random);
     let mut drawn = draw();
-    let needs_sites = PROMOTION_SEEDS.contains(&seed);
+    while is_failover && drawn.centers == 1 {
+        drawn = draw();
+    }
+    if is_failover {
+        drawn.drift_ppm_max = failover::DRIFT_PPM_MAX;
+        drawn.site_drift_ppm = own.between(-1, 1) * failover::DRIFT_PPM_MAX;
+    }
     if STATUS_SEEDS.contains(&seed) || REPAIR_SEEDS.contains(&seed) || needs_sites {
         while !drawn.is_managed || drawn.members < 3 || needs_sites && drawn.remote_site() == 0 {
             drawn = draw();
@@ -108,6 +127,9 @@ async fn direct(seed: u64, mut random: Random) {
     // Separate generators keep the faults of a seed the same when the code under test changes.
     let (mut operator, mut lasting) = (random.fork(), random.fork());
     tokio::task::spawn_local(member::supervise());
+    if let Some(machine) = scenario().tiebreaker() {
+        tokio::task::spawn_local(tiebreaker::supervise(machine));
+    }
     clients::start(&mut random);
     if PLANNED.contains(&seed) {
         Box::pin(planned::run(&mut random.fork())).await;
@@ -160,6 +182,10 @@ async fn direct(seed: u64, mut random: Random) {
     }
     if PROMOTION_SEEDS.contains(&seed) {
         Box::pin(interrupted::run(&mut lasting)).await;
+        return finish(&mut operator).await;
+    }
+    if FAILOVER_SEEDS.contains(&seed) {
+        Box::pin(failover::run(&mut lasting)).await;
         return finish(&mut operator).await;
     }
     inject_freely(&mut faults, &mut random).await;
@@ -232,10 +258,7 @@ impl Faults {
     ) {
         let (id, ended) = (self.count + 1, self.ended.subscribe());
         self.count += 1 + usize::from(then.is_some());
-        let end = move |time| {
-            let mut ended = ended.clone();
-            async move { drop(tokio::time::timeout(Duration::from_nanos(time), ended.changed()).await) }
-        };
+        let end = move |time| wait_for_end(ended.clone(), time);
         self.tasks.spawn_local(async move {
             let hit = Fault { id, kind, targets, random: random.fork() }.run(end(time)).await;
             let targets = member::wanted() & !hit;
@@ -246,11 +269,40 @@ impl Faults {
         world::count("faults injected");
     }
 
+    /// Drops everything that `from` sends to `to`, for `time` or until [`Faults::end`].
+    pub(crate) fn cut(&mut self, from: Machines, to: Machines, time: Time) {
+        self.count += 1;
+        let end = wait_for_end(self.ended.subscribe(), time);
+        self.tasks.spawn_local(faults::disturb_link(
+            self.count,
+            from,
+            to,
+            LinkFaultKind::Down,
+            end,
+        ));
+    }
+
+    /// Like [`Faults::start`]. Does nothing without a tiebreaker.
+    pub(crate) fn start_on_tiebreaker(
+        &mut self,
+        kind: tiebreaker::Kind,
+        time: Time,
+        random: Random,
+    ) {
+        self.count += 1;
+        let end = wait_for_end(self.ended.subscribe(), time);
+        self.tasks.spawn_local(tiebreaker::disturb(self.count, kind, end, random));
+    }
+
     pub(crate) async fn end(&mut self) {
         self.ended.send_replace(());
         while self.tasks.join_next().await.is_some() {}
         note("all faults have ended");
     }
+}
+
+async fn wait_for_end(mut ended: watch::Receiver<()>, time: Time) {
+    let _ = tokio::time::timeout(Duration::from_nanos(time), ended.changed()).await;
 }
 
 async fn inject_freely(faults: &mut Faults, random: &mut Random) {
@@ -271,6 +323,9 @@ async fn inject_freely(faults: &mut Faults, random: &mut Random) {
         if kind == Kind::SiteLoss {
             site_losses += 1;
             time += 4 * SECOND;
+        }
+        if scenario().tiebreaker().is_some() && random.chance(20) {
+            faults.start_on_tiebreaker(*random.pick(&tiebreaker::Kind::ALL), time, random.fork());
         }
         // Members that have just recovered must then do without the others.
         let then = (*random.pick(&OUTAGES), 2 * SECOND + random.bits() % (6 * SECOND));

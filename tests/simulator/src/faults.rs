@@ -10,7 +10,7 @@ use crate::{
         self, Disk, DiskFault, LinkFault, LinkFaultKind, MILLISECOND, MachineId, Machines, SECOND,
         log_uniform,
     },
-    scenario::{REMOTE_CENTER, each},
+    scenario::each,
     world::{self, note, scenario},
 };
 
@@ -129,7 +129,7 @@ pub(crate) fn any_targets(random: &mut Random) -> Machines {
         0 => 1 << one,
         1 => 1 << one | random.bits() as Machines & scenario.all_members(),
         2 => scenario.in_centers(|other| other == center),
-        3 => scenario.in_centers(|other| (other == REMOTE_CENTER) == (center == REMOTE_CENTER)),
+        3 => scenario.site_of(center),
         _ => scenario.all_members(),
     }
 }
@@ -225,6 +225,9 @@ impl Fault {
 
     async fn link(&mut self, kind: LinkFaultKind, end: impl Future<Output = ()>) {
         let mut others = scenario().in_centers(|_| true) & !self.targets;
+        if let Some(tiebreaker) = scenario().tiebreaker().filter(|_| self.random.chance(70)) {
+            others |= 1 << tiebreaker;
+        }
         if self.kind == Kind::Partial {
             let peers: Vec<_> = each(others & member::wanted()).collect();
             others = if peers.is_empty() { 0 } else { 1 << self.random.pick(&peers) };
@@ -444,6 +447,25 @@ impl Fault {
                 .await;
         }
     }
+}
+
+/// Gives the links in one direction a fault until `end` has resolved.
+pub(crate) async fn disturb_link(
+    id: usize,
+    from: Machines,
+    to: Machines,
+    kind: LinkFaultKind,
+    end: impl Future<Output = ()>,
+) {
+    let [source, target] = [from, to].map(|machines| scenario().names(machines));
+    note(format_args!("fault {id}: {kind:?} from {source} to {target}"));
+    world::with(|world| world.faults_started += 1);
+    let fault = LinkFault { from, to, kind, effect: "link between sites", free_at: 0 };
+    os::with(|kernel| kernel.net.faults.insert((id, 0), fault));
+    end.await;
+    os::with(|kernel| kernel.net.faults.remove(&(id, 0)));
+    world::with(|world| world.faults_ended += 1);
+    note(format_args!("fault {id} ends"));
 }
 
 /// Returns a client of any member, for a maintenance request.

@@ -139,6 +139,8 @@ pub(crate) async fn check_degraded(faulty: Machines, faults: &[Kind], random: &m
     let remote = scenario().remote_site() & scenario().all_members();
     if 2 * (faulty & remote).count_ones() < remote.count_ones() {
         check_writes(member::wanted(), Write::Default, "with a majority of the remote site").await;
+    } else if scenario().falls_back() || remote == 0 && scenario().centers > 1 {
+        check_writes(member::wanted(), Write::Default, "without the remote site").await;
     }
     if is_healthy {
         // `status` answers for the effects of past I/O errors. The next one is another failure.

@@ -13,6 +13,8 @@
 //! | `member`, `clients`, `operator` | the simulated processes |
 //! | `planned` | `apply` and `switchover` |
 //! | `interrupted` | `promote` and `failback`, stopped at any step |
+//! | `failover` | the loss of a site or of the link, without an operator |
+//! | `tiebreaker` | its process and its faults |
 //! | `faults` | what goes wrong |
 //! | `safety`, `health`, `blame`, `latent` | the checks |
 
@@ -29,6 +31,8 @@ mod clients;
 mod director;
 #[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]
 mod equal_links;
+#[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]
+mod failover;
 #[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]
 mod faults;
 #[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]
@@ -50,6 +54,8 @@ mod safety;
 #[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]
 mod scenario;
 mod self_repair;
+#[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]
+mod tiebreaker;
 #[cfg(all(target_os = "linux", target_arch = "x86_64", target_env = "gnu"))]
 mod world;
 

@@ -8,8 +8,8 @@ use tripod::{
     Tls,
     centers::deploy::rendered::{self, CA_FILE, PEER_PORT},
     deployment::{
-        Assessment, Coordinator, DataLoss, Health, HttpMembers, LostWrite, Members as _, Progress,
-        Values,
+        Assessment, Cause, Coordinator, DataLoss, Health, HttpMembers, LostWrite, Members as _,
+        Progress, Values,
     },
 };
 use tripod_proto::etcdserverpb as pb;
@@ -36,9 +36,13 @@ pub(crate) const COMMAND_TIME_MAX: Time = 40 * SECOND;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Command {
+    /// If it asks for the operator's word, it is followed by one of the next two.
     Promote,
+    /// With `--primary-is-down`.
+    VouchedPromote,
     /// With `--accept-data-loss`, which excuses no lost `site` write.
     ForcePromote,
+    GoAlone,
     Failback,
     StartWithoutRemote,
     /// The same, with a manifest that is being applied.
@@ -117,11 +121,15 @@ async fn execute(command: Command, steps: watch::Sender<usize>, steps_max: usize
         coordinator.start_without_remote().await?;
         return Ok(());
     }
-    if matches!(command, Command::Promote | Command::ForcePromote) {
-        let loss = if command == Command::Promote { DataLoss::Refuse } else { DataLoss::Accept };
-        coordinator.plan_promotion(scenario().sites()[1], loss).await?.run().await?;
-        os::with(|kernel| kernel.record_effect(Kind::SiteLoss.effect()));
-        return Ok(());
+    match command {
+        Command::GoAlone => {
+            world::with(|world| (world.is_alone, world.was_told_to_go_alone) = (true, true));
+            return Ok(coordinator.go_alone().await?);
+        }
+        Command::Promote => return promote(&coordinator, DataLoss::Refuse).await,
+        Command::VouchedPromote => return promote(&coordinator, DataLoss::PrimaryIsDown).await,
+        Command::ForcePromote => return promote(&coordinator, DataLoss::Accept).await,
+        _ => {}
     }
     // It may abandon an undecided promotion.
     each(scenario().all_members()).for_each(|id| member::with(id, |it| it.promised_epoch = 0));
@@ -152,6 +160,23 @@ async fn execute(command: Command, steps: watch::Sender<usize>, steps_max: usize
     Ok(())
 }
 
+async fn promote(coordinator: &Coordinator, loss: DataLoss) -> Result<()> {
+    let promotion = async {
+        let plan = coordinator.plan_promotion(scenario().sites()[1], loss).await?;
+        if loss != DataLoss::Refuse {
+            safety::excuse_promotion();
+        }
+        plan.run().await
+    };
+    promotion.await.inspect_err(|error| {
+        if let Cause::Unproven(doubt) = error.reason() {
+            world::with(|world| world.doubt = Some(doubt.clone()));
+        }
+    })?;
+    os::with(|kernel| kernel.record_effect(Kind::SiteLoss.effect()));
+    Ok(())
+}
+
 /// Runs `command` in a process of its own, and kills it after `limit` or after `steps_max` steps.
 /// Returns whether it succeeded.
 pub(crate) async fn run(
@@ -160,6 +185,33 @@ pub(crate) async fn run(
     limit: Time,
     steps_max: usize,
 ) -> bool {
+    let has_succeeded = run_once(command, machine, limit, steps_max).await;
+    let doubt = world::with(|world| world.doubt.take());
+    let Some(doubt) = doubt.filter(|_| command == Command::Promote) else { return has_succeeded };
+    if !doubt.can_be_vouched_for() || world::with(|world| world.is_alone) {
+        world::count("promotions that accepted a loss");
+        return run_once(Command::ForcePromote, machine, limit, steps_max).await;
+    }
+    note("the operator makes sure that the primary site is down");
+    world::count("promotions that were vouched for");
+    let primary = scenario().primary_site() & scenario().all_members();
+    for id in each(primary) {
+        member::with(id, |member| member.holds += 1);
+        member::kill(id);
+    }
+    let has_succeeded = run_once(Command::VouchedPromote, machine, limit, steps_max).await;
+    for id in each(primary) {
+        // A power cut that has ended meanwhile has left the machine off.
+        let is_free = member::with(id, |member| {
+            member.holds -= 1;
+            member.holds == 0
+        });
+        os::with(|kernel| kernel.machines[id].is_on |= is_free);
+    }
+    has_succeeded
+}
+
+async fn run_once(command: Command, machine: MachineId, limit: Time, steps_max: usize) -> bool {
     note(format_args!("{command:?} starts on {}", scenario().hosts[machine].name));
     let (done, succeeded) = tokio::sync::oneshot::channel();
     let (step, mut steps) = watch::channel(0);
@@ -500,7 +552,9 @@ pub(crate) async fn repair(random: &mut Random) {
             Ok(None) => {
                 health::check_waste(&before, 0);
                 health::check_connections(&before);
-                return world::with(|it| (it.needs_operator, it.repairs_itself) = (false, false));
+                return world::with(|it| {
+                    (it.needs_operator, it.repairs_itself, it.is_alone) = (false, false, false);
+                });
             }
             Ok(Some((problem, advice))) => (problem, advice),
             Err(error) => (format!("{error:#}"), String::new()),

@@ -14,7 +14,7 @@ use tripod_test_support::{
 use crate::{
     member::{self, Serving},
     os::{self, MachineId, Machines, SECOND, Time},
-    scenario::{DRIFT_PPM_MAX, each},
+    scenario::each,
     world::{self, scenario, violation},
 };
 
@@ -46,6 +46,8 @@ pub(crate) struct Record {
 pub(crate) struct Request {
     pub(crate) operation: Operation,
     pub(crate) served_by: Option<Serving>,
+    /// Whether the response said that the remote site has the write. Only puts record it.
+    pub(crate) is_in_sync: bool,
 }
 
 /// A watch response, which claims to hold every event of the revisions `from..=to`.
@@ -63,7 +65,7 @@ pub(crate) struct Watched {
 pub(crate) struct Held {
     pub(crate) lease: i64,
     pub(crate) cluster_id: u64,
-    /// Whether the promise outlasts a promotion.
+    /// Whether the promise outlasts a promotion, unless that is [excused](excuse_promotion).
     pub(crate) is_confirmed: bool,
     pub(crate) from: Time,
     pub(crate) until: Time,
@@ -76,6 +78,8 @@ struct Cluster {
     since: Time,
     /// The last revision before each promotion that led to it.
     forks: Vec<i64>,
+    /// See [`excuse_promotion`].
+    is_excused: bool,
     /// The changes of each revision, and when a member first applied them.
     revisions: BTreeMap<i64, (Vec<Change>, Time)>,
 }
@@ -109,6 +113,15 @@ impl Record {
     pub(crate) fn observed(&self, cluster_id: u64) -> i64 {
         self.clusters.iter().find(|cluster| cluster.id == cluster_id).map_or(1, Cluster::last)
     }
+
+    fn is_excused(&self, cluster_id: u64) -> bool {
+        self.clusters.iter().any(|cluster| cluster.id == cluster_id && cluster.is_excused)
+    }
+
+    /// Returns whether what `serving` acknowledges by default must outlast the next promotion.
+    fn is_promised(&self, serving: &Serving) -> bool {
+        scenario().confirms_writes() && !serving.is_promoted && !self.is_excused(serving.cluster_id)
+    }
 }
 
 /// Returns a short value that identifies `value`.
@@ -118,7 +131,8 @@ pub(crate) fn digest(value: &[u8]) -> String {
 
 /// Returns the earliest time at which a lease may expire that was renewed no sooner than `sent`.
 pub(crate) fn expiry(sent: Time, ttl_s: i64) -> Time {
-    sent + (ttl_s * (1_000_000 - DRIFT_PPM_MAX - 1_000)).unsigned_abs() * (SECOND / 1_000_000)
+    sent + (ttl_s * (1_000_000 - scenario().drift_ppm_max - 1_000)).unsigned_abs()
+        * (SECOND / 1_000_000)
 }
 
 /// Records that a member serves in a cluster.
@@ -126,9 +140,29 @@ pub(crate) fn observe_cluster(id: u64, forks: Vec<i64>) {
     world::with(|world| {
         let clusters = &mut world.record.clusters;
         if clusters.iter().all(|cluster| cluster.id != id) {
-            clusters.push(Cluster { id, since: os::now(), forks, revisions: BTreeMap::new() });
+            let (since, revisions) = (os::now(), BTreeMap::new());
+            clusters.push(Cluster { id, since, forks, is_excused: false, revisions });
         }
     });
+}
+
+/// Records that the operator promotes the remote site without a proof. If the primary site can go on alone,
+/// that keeps only the writes which were acknowledged in sync.
+pub(crate) fn excuse_promotion() {
+    let remote = each(scenario().remote_site() & scenario().all_members());
+    let served: Vec<_> = remote.filter_map(|id| member::with(id, |it| it.serving)).collect();
+    world::with(|world| {
+        let can_be_alone = scenario().falls_back() || world.was_told_to_go_alone;
+        for (age, cluster) in world.record.clusters.iter_mut().rev().enumerate() {
+            let is_ended = age == 0 || served.iter().any(|it| it.cluster_id == cluster.id);
+            cluster.is_excused |= is_ended && can_be_alone;
+        }
+    });
+}
+
+/// Returns the ID of the cluster that was seen last.
+pub(crate) fn newest_cluster() -> Option<u64> {
+    world::with(|world| world.record.clusters.last().map(|cluster| cluster.id))
 }
 
 /// Records one revision that `member` has applied, which must be the same on every member.
@@ -185,7 +219,9 @@ pub(crate) fn check_renewal(held: &Held, sent: Time) {
     let is_superseded = world::with(|world| {
         let mut later =
             world.record.clusters.iter().skip_while(|it| it.id != held.cluster_id).skip(1);
-        later.any(|cluster| cluster.since < sent) && !world.has_amnesia
+        later.any(|cluster| cluster.since < sent)
+            && !world.has_amnesia
+            && !world.record.is_excused(held.cluster_id)
     });
     if held.is_confirmed && is_superseded {
         violation("lease", format_args!("{held:?} was renewed after a promotion"));
@@ -255,6 +291,9 @@ pub(crate) fn check(mut cluster_id: Option<u64>) {
         check_leases(&record, cluster);
     }
     check_locks(&record);
+    if scenario().tiebreaker().is_some() {
+        check_stale_reads(&record);
+    }
     if let Some(last) = record.clusters.iter().find(|cluster| Some(cluster.id) == cluster_id) {
         check_lost_writes(&record, last);
     }
@@ -263,7 +302,7 @@ pub(crate) fn check(mut cluster_id: Option<u64>) {
 fn check_linearizable(record: &Record, cluster: &Cluster, remains: bool) {
     let (jumps, unobserved) = (cluster.jumps().collect(), cluster.unobserved());
     let mut history = History { jumps, unobserved, ..History::default() };
-    for Request { operation, served_by } in &record.requests {
+    for Request { operation, served_by, .. } in &record.requests {
         // The last responses of a lost cluster may be for revisions that were never observed.
         let is_known = served_by.is_some_and(|serving| serving.cluster_id == cluster.id)
             && matches!(operation.outcome, Outcome::Completed { revision, .. }
@@ -337,7 +376,8 @@ fn check_leases(record: &Record, cluster: &Cluster) {
         }
         // Its key has the form of a lock's, whose holder may have moved to the promoted site.
         let mut later = record.clusters.iter().skip_while(|it| it.id != cluster.id).skip(1);
-        if held.is_confirmed && deleted.is_some() && later.any(|it| it.since < held.until) {
+        let is_confirmed = held.is_confirmed && !cluster.is_excused;
+        if is_confirmed && deleted.is_some() && later.any(|it| it.since < held.until) {
             violation("lock", format_args!("{held:?} expired after a promotion"));
         }
         world::count("leases checked");
@@ -351,12 +391,44 @@ fn check_locks(record: &Record) {
             let older =
                 record.clusters.iter().find(|it| [a.cluster_id, b.cluster_id].contains(&it.id));
             let older = if older.is_some_and(|it| it.id == a.cluster_id) { a } else { b };
-            let excludes = a.cluster_id == b.cluster_id || older.is_confirmed;
+            let excludes = a.cluster_id == b.cluster_id
+                || older.is_confirmed && !record.is_excused(older.cluster_id);
             if excludes && a.from < b.until && b.from < a.until {
                 violation("lock", format_args!("it had two holders: {a:?} and {b:?}"));
             }
         }
         world::count("locks checked");
+    }
+}
+
+/// Once a promoted site has acknowledged a write, the cluster that it has replaced must answer no read.
+fn check_stale_reads(record: &Record) {
+    let completed = || {
+        record.requests.iter().filter_map(|it| match &it.operation.outcome {
+            Outcome::Completed { observed, .. } => Some((&it.operation, it.served_by?, observed)),
+            _ => None,
+        })
+    };
+    for new in &record.clusters {
+        let writes = completed().filter(|(_, serving, observed)| {
+            serving.cluster_id == new.id && !matches!(observed, Observed::Value(_))
+        });
+        let Some(written_at) = writes.map(|(write, ..)| write.returned_ns).min() else { continue };
+        let is_replaced = |old: &&Cluster| old.id != new.id && new.forks.starts_with(&old.forks);
+        for old in record.clusters.iter().filter(is_replaced) {
+            let stale = completed().find(|(operation, serving, _)| {
+                serving.cluster_id == old.id
+                    && record.is_promised(serving)
+                    && operation.called_ns > written_at
+            });
+            if let Some((operation, ..)) = stale {
+                violation(
+                    "stale read",
+                    format_args!("{operation:?} after a write at {written_at}"),
+                );
+            }
+            world::count("replaced epochs checked for stale reads");
+        }
     }
 }
 
@@ -374,7 +446,7 @@ fn check_lost_writes(record: &Record, last: &Cluster) {
             violation("divergence report", format_args!("it lacks {change:?}"));
         }
     }
-    for Request { operation, served_by } in &record.requests {
+    for Request { operation, served_by, is_in_sync } in &record.requests {
         let (Some(serving), Outcome::Completed { revision, observed }) =
             (served_by, &operation.outcome)
         else {
@@ -400,7 +472,7 @@ fn check_lost_writes(record: &Record, last: &Cluster) {
             world::count("uncertain writes reported");
             continue;
         }
-        if scenario().confirms_writes() && !serving.is_promoted {
+        if *is_in_sync || record.is_promised(serving) {
             violation("site durability", format_args!("a promotion lost {operation:?}"));
         }
         if reported.is_some() {

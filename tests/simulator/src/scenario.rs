@@ -39,14 +39,34 @@ pub(crate) const CENTERS: [[&str; 4]; 3] = [
     ["remote", "west", "remote-recovery", "r"],
 ];
 pub(crate) const REMOTE_CENTER: usize = 2;
+/// The center of the tiebreaker, which has no members.
+const THIRD_PLACE: usize = CENTERS.len();
 /// Machines that can be added to a cluster without a manifest.
 const SPARES: usize = 2;
 /// The smallest log segment. A real one has 64 MiB.
 pub(crate) const WAL_SEGMENT_BYTES_MIN: u64 = 32 << 10;
-/// The most that any clock is too fast or too slow, in parts per million.
-pub(crate) const DRIFT_PPM_MAX: i64 = 2_000;
+/// The most that a clock is too fast or too slow, in parts per million.
+const DRIFT_PPM_MAX: i64 = 2_000;
 
-/// A machine. Those of the members come first, then one per center for clients, then the operator's.
+/// How several centers get over the loss of a site.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Sites {
+    /// There are two sites, and the manifest names a durability.
+    Named,
+    /// It names none.
+    Default,
+    /// It names only a tiebreaker.
+    Tiebreaker,
+    /// Each center is a site, and none has a majority.
+    Three,
+}
+
+impl Sites {
+    pub(crate) const ALL: [Self; 4] = [Self::Named, Self::Default, Self::Tiebreaker, Self::Three];
+}
+
+/// A machine. Those of the members come first, then one per center for clients, then any tiebreaker's,
+/// and then the operator's.
 #[derive(Clone, Debug)]
 pub(crate) struct Host {
     pub(crate) name: String,
@@ -84,6 +104,12 @@ pub(crate) struct Scenario {
     pub(crate) hosts: Vec<Host>,
     pub(crate) members: usize,
     pub(crate) centers: usize,
+    /// With one center, it is [`Sites::Named`].
+    pub(crate) layout: Sites,
+    /// The most that any clock is too fast or too slow, in parts per million.
+    pub(crate) drift_ppm_max: i64,
+    /// How much faster the clocks of the primary site run, and slower those of the remote one.
+    pub(crate) site_drift_ppm: i64,
     pub(crate) workload: Workload,
     pub(crate) faults: Vec<Kind>,
     /// Holds the settings that a manifest does not have.
@@ -96,28 +122,54 @@ pub(crate) struct Scenario {
 }
 
 impl Scenario {
-    pub(crate) fn new(is_storm: bool, has_planned_changes: bool, random: &mut Random) -> Self {
+    pub(crate) fn new(
+        is_storm: bool,
+        has_planned_changes: bool,
+        sites: Sites,
+        random: &mut Random,
+    ) -> Self {
         let layout = *random.pick(&LAYOUTS);
+        let sites = if layout.len() > 1 { sites } else { Sites::Named };
         let is_managed = layout.len() > 1 || has_planned_changes || random.chance(35);
         let between_sites_ms = *random.pick(&[4, 30, 30, 80]);
+        let is_tls = random.chance(50);
         let mut text = format!(
-            "cluster: sim\ntls: {}\nround-trip-ms: {{ within-center: 0.2, within-site: 1, \
-             between-sites: {between_sites_ms} }}\n",
-            random.chance(50)
+            "cluster: sim\ntls: {is_tls}\nround-trip-ms: {{ within-center: 0.2, within-site: 1, \
+             between-sites: {between_sites_ms} }}\n"
         );
         if layout.len() > 1 {
             let durability = random.pick(&["site", "site", "site", "quorum"]);
             let when_lost = random.pick(&["fail", "fail", "block", "block", "fall-back"]);
-            let _ = writeln!(text, "durability: {durability}\nwhen-site-lost: {when_lost}");
+            if sites == Sites::Named {
+                let _ = writeln!(text, "durability: {durability}\nwhen-site-lost: {when_lost}");
+            }
         }
-        text += "centers:\n";
         let host = |name: String, center: usize, number: usize| {
             let address = Ipv4Addr::new(10, 0, center as u8 + 1, number as u8);
             Host { name, center, address, is_learner: false, is_spare: false }
         };
+        let tiebreaker =
+            (sites == Sites::Tiebreaker).then(|| host("tiebreaker".to_owned(), THIRD_PLACE, 1));
+        if let Some(Host { address, .. }) = &tiebreaker {
+            let scheme = if is_tls { "https" } else { "http" };
+            // The simulated `apply` installs only members.
+            let _ = match has_planned_changes {
+                true => {
+                    writeln!(text, "tiebreaker: {{ endpoints: ['{scheme}://{address}:2379'] }}")
+                }
+                false => writeln!(text, "tiebreaker: {{ address: {address} }}"),
+            };
+        }
+        text += "centers:\n";
         let mut hosts = Vec::new();
         for (center, (voters, learners)) in layout.iter().enumerate() {
-            let [name, site, role, prefix] = CENTERS[center];
+            let [name, site, role, prefix] = match (sites, CENTERS[center]) {
+                (Sites::Three, [name, _, "local-recovery", prefix]) => {
+                    [name, "north", "remote-recovery", prefix]
+                }
+                (_, center) => center,
+            };
+            let learners = if sites == Sites::Three { 0 } else { *learners };
             let _ = writeln!(
                 text,
                 "  - name: {name}\n    site: {site}\n    role: {role}\n    members:"
@@ -137,6 +189,7 @@ impl Scenario {
         hosts.extend(spares.map(|n| Host { is_spare: true, ..host(format!("s{n}"), 0, 50 + n) }));
         let members = hosts.len();
         hosts.extend((0..layout.len()).map(|center| host(format!("client{center}"), center, 100)));
+        hosts.extend(tiebreaker);
         hosts.push(host("operator".to_owned(), 0, 200));
         let manifest = Manifest::parse(&text).expect("the manifest is valid");
         let mut workload = Workload {
@@ -154,7 +207,7 @@ impl Scenario {
         // A run with few kinds of fault goes deeper into each of them.
         let percent = *random.pick(&[15, 30, 60]);
         let percent = |kind| match kind {
-            Kind::SiteLoss if layout.len() == 1 => 0,
+            Kind::SiteLoss if layout.len() == 1 || sites == Sites::Three => 0,
             Kind::SiteLoss if is_storm => 90,
             Kind::SiteLoss => 60,
             Kind::Rollback | Kind::DiskErrors if is_storm => 60,
@@ -178,6 +231,9 @@ impl Scenario {
             hosts,
             members,
             centers: layout.len(),
+            layout: sites,
+            drift_ppm_max: DRIFT_PPM_MAX,
+            site_drift_ppm: 0,
             workload,
             faults: Kind::ALL
                 .iter()
@@ -190,19 +246,37 @@ impl Scenario {
     }
 
     pub(crate) fn describe(&self) -> String {
-        let Self { manifest, is_managed, workload, faults, .. } = self;
+        let Self { manifest, is_managed, layout, site_drift_ppm, workload, faults, .. } = self;
         let (names, tls) = (self.names(self.all_members()), manifest.tls);
         let (durability, when_lost) = (manifest.durability(), manifest.when_site_lost);
         format!(
             "members {names}, manifest {is_managed}, TLS {tls}, {durability:?} durability, \
-             {when_lost:?}; {workload:?}; faults {faults:?}"
+             {when_lost:?}, sites {layout:?}, drift {site_drift_ppm} ppm; {workload:?}; faults {faults:?}"
         )
     }
 
-    /// Returns whether a write that names no durability is confirmed by the remote site.
+    /// Returns whether a write that names no durability is confirmed by the remote site, unless the
+    /// primary site goes on alone.
     pub(crate) fn confirms_writes(&self) -> bool {
         self.manifest.durability() == Durability::Site
-            && self.manifest.when_site_lost != WhenSiteLost::FallBack
+    }
+
+    /// Returns whether the primary site goes on alone without a command.
+    pub(crate) fn falls_back(&self) -> bool {
+        self.manifest.when_site_lost == WhenSiteLost::FallBack
+    }
+
+    pub(crate) fn tiebreaker(&self) -> Option<MachineId> {
+        (self.layout == Sites::Tiebreaker).then_some(self.members + self.centers)
+    }
+
+    /// Returns the machines of the members and clients in the site of `center`.
+    pub(crate) fn site_of(&self, center: usize) -> Machines {
+        self.in_centers(|other| self.share_site(center, other))
+    }
+
+    fn share_site(&self, a: usize, b: usize) -> bool {
+        a == b || self.layout != Sites::Three && a.max(b) < REMOTE_CENTER
     }
 
     pub(crate) fn operator(&self) -> MachineId {
@@ -215,12 +289,15 @@ impl Scenario {
 
     /// Returns the machines of the members and clients in some centers.
     pub(crate) fn in_centers(&self, is_included: impl Fn(usize) -> bool) -> Machines {
-        let machines = (0..self.operator()).filter(|id| is_included(self.hosts[*id].center));
+        let machines = 0..self.members + self.centers;
+        let machines = machines.filter(|id| is_included(self.hosts[*id].center));
         machines.fold(0, |set, id| set | 1 << id)
     }
 
+    /// Returns no machines unless there are exactly two sites.
     pub(crate) fn remote_site(&self) -> Machines {
-        self.in_centers(|center| (center == REMOTE_CENTER) != self.is_reversed.load(Relaxed))
+        let is_remote = |center| (center == REMOTE_CENTER) != self.is_reversed.load(Relaxed);
+        self.in_centers(|center| self.layout != Sites::Three && is_remote(center))
     }
 
     pub(crate) fn primary_site(&self) -> Machines {
@@ -334,11 +411,15 @@ impl Scenario {
             if id < self.members && self.faults.contains(&Kind::ClockJump) {
                 machine.drift_ppm = random.between(-DRIFT_PPM_MAX, DRIFT_PPM_MAX);
             }
+            if self.site_drift_ppm != 0 {
+                let sign = if self.remote_site() >> id & 1 == 1 { -1 } else { 1 };
+                machine.drift_ppm = if id < self.members { sign * self.site_drift_ppm } else { 0 };
+            }
             kernel.machines.push(machine);
             let round_trip = |other: &Host| match (host.center, other.center) {
                 (a, b) if a == b => 200 * MICROSECOND,
-                (REMOTE_CENTER, _) | (_, REMOTE_CENTER) => self.between_sites,
-                _ => MILLISECOND,
+                (a, b) if self.share_site(a, b) => MILLISECOND,
+                _ => self.between_sites,
             };
             kernel.net.latency.push(self.hosts.iter().map(|other| round_trip(other) / 2).collect());
         }
@@ -356,7 +437,7 @@ impl Scenario {
         let ca = CertificateAuthority::new(&ca).expect("the subject is valid");
         let mut files = vec![(rendered::CA_FILE.into(), ca.key_pair().cert_pem.clone())];
         for (id, host) in self.hosts.iter().enumerate() {
-            let is_member = id < self.members;
+            let is_member = id < self.members || Some(id) == self.tiebreaker();
             let role = match id {
                 _ if is_member => ClientRole::Member,
                 _ if id == self.operator() => ClientRole::Operator,

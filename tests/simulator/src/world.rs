@@ -8,6 +8,7 @@ use std::{
 };
 
 use tracing::{Event, Level, Metadata, field::Field, span};
+use tripod::deployment::Doubt;
 
 use crate::{
     member::Member,
@@ -46,6 +47,12 @@ pub(crate) struct World {
     /// While these two counts differ, a fault of a link, a process or a disk is in progress.
     pub(crate) faults_started: u64,
     pub(crate) faults_ended: u64,
+    /// Whether the primary site goes on alone, as its leaders have logged.
+    pub(crate) is_alone: bool,
+    /// Whether the operator has ever told it to.
+    pub(crate) was_told_to_go_alone: bool,
+    /// Why the last `promote` asked for the operator's word.
+    pub(crate) doubt: Option<Doubt>,
     /// The error of the operator's last command.
     pub(crate) last_error: Option<String>,
     seed: u64,
@@ -185,6 +192,9 @@ impl tracing::Subscriber for Log {
                 name => write!(text, " {name}={value:?}"),
             };
         });
+        if Some(os::with(|kernel| kernel.machine_id())) == scenario().tiebreaker() {
+            return append(format!("tiebreaker {level}{text}"), |_| None);
+        }
         for (message, figure) in [
             (" leader elected", "leader changes seen"),
             (" applied snapshot", "snapshots installed"),
@@ -197,6 +207,7 @@ impl tracing::Subscriber for Log {
             (" writes are held up; tested links", LINK_TESTS),
             (" the data directory is ", crate::self_repair::EFFECTS[5]),
             (" membership change change=AddLearner", crate::planned::ADDITIONS),
+            (" this site has taken over", crate::failover::EFFECTS[0]),
             (" links to ", "handovers after a link test"),
             (" cannot check that the snapshot", "snapshots not compared"),
         ] {
@@ -218,6 +229,13 @@ impl tracing::Subscriber for Log {
         if text.starts_with(" this member has no data") && text.contains("have a quorum") {
             let (id, now) = os::with(|kernel| (kernel.machine_id(), kernel.now));
             with(|world| world.members[id].refused_at = Some(now));
+        }
+        if text.contains("going on alone") {
+            with(|world| world.is_alone = !text.contains("no longer"));
+        }
+        // A takeover leaves a failback to do, even if it does not finish.
+        if text.starts_with(" recovery action action=Fence") && scenario().tiebreaker().is_some() {
+            with(|world| (world.needs_operator, world.repairs_itself) = (true, false));
         }
         if text.contains("has diverged") {
             with(|world| world.record.is_forked = true);

@@ -4,11 +4,14 @@
 
 use std::process::Command;
 
-/// Returns the output of a seed, which must pass.
+/// Returns the output of a seed whose manifest names its durability. It must pass.
 fn simulate(seed: u64, variant: u16) -> String {
+    simulate_with(seed, &["--named", &format!("--variant={variant}")])
+}
+
+fn simulate_with(seed: u64, options: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tripod-simulator"));
-    let output =
-        command.args([&seed.to_string(), "1", &format!("--variant={variant}")]).output().unwrap();
+    let output = command.args([&seed.to_string(), "1"]).args(options).output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success() && text.ends_with("1 seeds, 0 violations\n"), "{text}");
     text

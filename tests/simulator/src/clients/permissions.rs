@@ -79,7 +79,7 @@ async fn grant_and_revoke(session: &mut Session, cluster_id: u64, key: &str) -> 
 
 /// Writes or reads `key` through any member.
 async fn check(session: &mut Session, cluster_id: u64, key: &str, is_granted: bool) -> Result<()> {
-    let through = any_member(&mut session.random);
+    let through = any_member(session.preferred, &mut session.random);
     let serving =
         || member::with(through, |it| it.serving).filter(|it| it.cluster_id == cluster_id);
     let (before, client) = (serving(), Client::from_channel(channel_as(USER, through, TIMEOUT)));
