@@ -132,10 +132,10 @@ impl Scenario {
         let sites = if layout.len() > 1 { sites } else { Sites::Named };
         let is_managed = layout.len() > 1 || has_planned_changes || random.chance(35);
         let between_sites_ms = *random.pick(&[4, 30, 30, 80]);
-        let is_tls = random.chance(50);
         let mut text = format!(
-            "cluster: sim\ntls: {is_tls}\nround-trip-ms: {{ within-center: 0.2, within-site: 1, \
-             between-sites: {between_sites_ms} }}\n"
+            "cluster: sim\ntls: {}\nround-trip-ms: {{ within-center: 0.2, within-site: 1, \
+             between-sites: {between_sites_ms} }}\n",
+            random.chance(50)
         );
         if layout.len() > 1 {
             let durability = random.pick(&["site", "site", "site", "quorum"]);
@@ -151,14 +151,7 @@ impl Scenario {
         let tiebreaker =
             (sites == Sites::Tiebreaker).then(|| host("tiebreaker".to_owned(), THIRD_PLACE, 1));
         if let Some(Host { address, .. }) = &tiebreaker {
-            let scheme = if is_tls { "https" } else { "http" };
-            // The simulated `apply` installs only members.
-            let _ = match has_planned_changes {
-                true => {
-                    writeln!(text, "tiebreaker: {{ endpoints: ['{scheme}://{address}:2379'] }}")
-                }
-                false => writeln!(text, "tiebreaker: {{ address: {address} }}"),
-            };
+            let _ = writeln!(text, "tiebreaker: {{ address: {address} }}");
         }
         text += "centers:\n";
         let mut hosts = Vec::new();
