@@ -8,7 +8,11 @@
 //! 4. All faults end, and the operator follows `status` until it is healthy.
 //! 5. All machines lose power, and the members must come back with the same data.
 
-use std::{process::ExitCode, time::Duration};
+use std::{
+    process::ExitCode,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    time::Duration,
+};
 
 use tokio::{sync::watch, task::JoinSet};
 use tripod_test_support::random::Random;
@@ -237,7 +241,6 @@ async fn finish(operator: &mut Random) {
 #[derive(Default)]
 pub(crate) struct Faults {
     tasks: JoinSet<()>,
-    count: usize,
     ended: watch::Sender<()>,
 }
 
@@ -256,14 +259,13 @@ impl Faults {
         then: Option<(Kind, Time)>,
         mut random: Random,
     ) {
-        let (id, ended) = (self.count + 1, self.ended.subscribe());
-        self.count += 1 + usize::from(then.is_some());
+        let (id, ended) = (next_fault_id(), self.ended.subscribe());
         let end = move |time| wait_for_end(ended.clone(), time);
         self.tasks.spawn_local(async move {
             let hit = Fault { id, kind, targets, random: random.fork() }.run(end(time)).await;
             let targets = member::wanted() & !hit;
             if let Some((kind, time)) = then.filter(|_| targets != 0) {
-                Fault { id: id + 1, kind, targets, random }.run(end(time)).await;
+                Fault { id: next_fault_id(), kind, targets, random }.run(end(time)).await;
             }
         });
         world::count("faults injected");
@@ -271,10 +273,9 @@ impl Faults {
 
     /// Drops everything that `from` sends to `to`, for `time` or until [`Faults::end`].
     pub(crate) fn cut(&mut self, from: Machines, to: Machines, time: Time) {
-        self.count += 1;
         let end = wait_for_end(self.ended.subscribe(), time);
         self.tasks.spawn_local(faults::disturb_link(
-            self.count,
+            next_fault_id(),
             from,
             to,
             LinkFaultKind::Down,
@@ -289,9 +290,8 @@ impl Faults {
         time: Time,
         random: Random,
     ) {
-        self.count += 1;
         let end = wait_for_end(self.ended.subscribe(), time);
-        self.tasks.spawn_local(tiebreaker::disturb(self.count, kind, end, random));
+        self.tasks.spawn_local(tiebreaker::disturb(next_fault_id(), kind, end, random));
     }
 
     pub(crate) async fn end(&mut self) {
@@ -299,6 +299,12 @@ impl Faults {
         while self.tasks.join_next().await.is_some() {}
         note("all faults have ended");
     }
+}
+
+/// The kernel keeps the faults of all sets in one place, by their IDs.
+fn next_fault_id() -> usize {
+    static LAST: AtomicUsize = AtomicUsize::new(0);
+    LAST.fetch_add(1, Relaxed) + 1
 }
 
 async fn wait_for_end(mut ended: watch::Receiver<()>, time: Time) {

@@ -156,6 +156,36 @@ fn site_is_promoted_during_a_switchover() {
 }
 
 #[test]
+fn remote_site_takes_over_and_the_primary_stops_reading() {
+    simulate_with(1_015_000_011, &[]);
+}
+
+#[test]
+fn primary_site_wins_a_partition() {
+    simulate_with(1_015_000_028, &[]);
+}
+
+#[test]
+fn older_disk_of_the_tiebreaker_grants_no_takeover() {
+    simulate_with(1_015_000_031, &[]);
+}
+
+#[test]
+fn older_remote_disks_are_not_promoted() {
+    simulate_with(1_015_000_012, &[]);
+}
+
+#[test]
+fn writes_resume_after_the_command_to_go_on_alone() {
+    simulate_with(1_015_000_041, &[]);
+}
+
+#[test]
+fn member_restarts_while_one_of_three_sites_is_lost() {
+    simulate_with(1_015_000_018, &[]);
+}
+
+#[test]
 fn planted_bugs_still_apply() {
     let mut patch = Command::new("patch");
     // With fuzz, a hunk whose context has changed lands anywhere.
