@@ -2,7 +2,6 @@
 # The walkthrough is in docs/three-center.md.
 cluster: city
 kubernetes: true
-durability: site              # what kubectl reports as created survives the loss of a site
 
 centers:
   - name: production
@@ -31,3 +30,4 @@ centers:
     load-balancer: { mode: l3, addresses: [10.81.30.0/28] }
 
 round-trip-ms: { within-center: 0.2, within-site: 1, between-sites: 30 }
+tiebreaker: { address: 10.81.4.1 }

@@ -1,4 +1,4 @@
-# Two data centers at one site and a third at a remote site. Tolerates the loss of any one center.
+# Two data centers at one site and a third at a remote site. Tolerates the loss of any center or site.
 # RTO and RPO for each failure:  tripod center plan examples/three-center/city.yaml
 cluster: city
 
@@ -27,3 +27,6 @@ centers:
 
 # Measured with ping, in milliseconds.
 round-trip-ms: { within-center: 0.2, within-site: 1, between-sites: 30 }
+
+# A small machine in neither city. It holds no data, and decides which site goes on without the other.
+tiebreaker: { address: 10.81.4.1 }

@@ -4,7 +4,7 @@
 //! members.
 
 mod apply;
-mod backup_files;
+mod copied_files;
 mod deployment;
 mod divergence;
 mod encryption_keys;
@@ -82,7 +82,7 @@ pub(crate) enum CenterCommand {
     },
     /// Show members, versions, links, RPO and what to do next; fails unless the cluster is healthy
     Status(status::StatusArgs),
-    /// Temporarily fail a center and measure RTO and RPO; the center is restored automatically
+    /// Temporarily fail a center or a site and measure RTO and RPO; it is restored automatically
     Drill(drill::DrillArgs),
     /// Move the quorum and the leader to the other site, without losing a write
     Switchover(switchover::SwitchoverArgs),
@@ -97,7 +97,7 @@ pub(crate) enum CenterCommand {
     GoAlone(failback::GoAloneArgs),
     /// Fail a site, center or member of a cluster started by 'up', until 'heal'
     Fail {
-        /// Name of a site, center or member; write site/NAME or center/NAME if it is ambiguous
+        /// Name of a site, center or member, or 'tiebreaker'; write site/NAME or center/NAME if it is ambiguous
         target: String,
         /// Fault to inject; move-leader applies only to 'drill'
         #[arg(long, value_enum, default_value = "kill")]
@@ -108,7 +108,7 @@ pub(crate) enum CenterCommand {
     },
     /// Bring back the machines that 'fail' took down
     Heal {
-        /// Name of a site, center or member [default: all machines]
+        /// Name of a site, center or member, or 'tiebreaker' [default: all machines]
         target: Option<String>,
         /// Directory created by 'up'
         #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
@@ -235,6 +235,9 @@ fn render(file: &Path, out: &Path, lifetime: Option<Lifetime>) -> anyhow::Result
         crate::kubernetes::require("a manifest with 'kubernetes: true'")?;
     }
     manifest.certificate_lifetime = lifetime.unwrap_or(manifest.certificate_lifetime);
+    if let Some(change) = render::durability_change(&manifest, out) {
+        output::print_line(&format!("Warning: {change}.\n"));
+    }
     if render::write(&manifest, &text, out)? == tripod::config::ClusterState::Existing {
         output::print_line(
             "These files are for a cluster that has already started; for a new one, use another \

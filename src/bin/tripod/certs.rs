@@ -214,7 +214,7 @@ fn instructions(directory: &Directory) -> String {
         );
     };
     let mut text = "Install the files on every member. No restart is needed:\n".to_owned();
-    for (_, member) in manifest.members() {
+    for member in manifest.machines() {
         let (name, address) = (&member.name, member.address);
         text += &format!(
             "  tar -C {dir}/{name} -c {CA_FILE} {CERT_FILE} {KEY_FILE} | ssh {address} \

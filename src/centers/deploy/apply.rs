@@ -7,6 +7,8 @@
 //! 2. new members, each as a learner first;
 //! 3. demotions and removals, so that the quorum never depends on fewer members than necessary;
 //! 4. restarts and reloads, with the leader last.
+//!
+//! The tiebreaker is no member, and has [a plan of its own](TiebreakerPlan).
 
 mod checks;
 mod facts;
@@ -14,11 +16,13 @@ mod machine;
 mod step;
 #[cfg(test)]
 mod tests;
+mod tiebreaker;
 
 pub use self::{
     facts::{Expected, Facts, digest, installed_files},
     machine::{Installed, Machine, MachineState},
     step::{Step, StepKind},
+    tiebreaker::TiebreakerPlan,
 };
 use super::{manifest::Manifest, rendered};
 use crate::{
@@ -131,17 +135,11 @@ impl Observed<'_> {
 
     /// Returns the step that gives a machine of the manifest its files, unless it runs with them.
     fn update(&self, machine: &Machine) -> Option<Step> {
-        let (restart, reload) = machine.differences(&self.config(machine));
-        let (kind, reasons) = if self.entry(machine).is_some_and(|it| machine.has_moved(it)) {
-            (StepKind::Move, Vec::new())
-        } else if !machine.state().is_running {
-            (StepKind::Start, Vec::new())
-        } else if !restart.is_empty() {
-            (StepKind::Restart, restart)
-        } else {
-            (StepKind::Reload, Some(reload).filter(|reasons| !reasons.is_empty())?)
-        };
-        Some(Step { reasons, ..self.step(kind, machine) })
+        let entry = self.entry(machine);
+        if entry.is_some_and(|it| machine.has_moved(it)) {
+            return Some(self.step(StepKind::Move, machine));
+        }
+        Some(Step { id: entry.map_or(0, |it| it.id), ..machine.update(&self.config(machine))? })
     }
 
     fn retire(&self, former: &Machine) -> impl Iterator<Item = Step> {

@@ -55,7 +55,7 @@ mod tests {
         assert!(files[2].1.contains("\nbackups='/srv/b'\n"));
         let s3 = "target: 's3://b', s3-endpoint: 'https://s3', s3-credentials-file: /keys";
         let manifest = parse(s3).unwrap();
-        assert!(rendered::state_files(&manifest).contains(&"s3-credentials"));
+        assert!(rendered::state_files(&manifest, "p1").contains(&"s3-credentials"));
         let files = &rendered::machines(&manifest, Default::default())[0].files;
         assert!(files[0].1.contains("  s3-credentials-file: \"s3-credentials\"\n"));
         for invalid in ["", "target: /", "target: 'a; b'", "target: ../b", &s3.replace("/k", "k")] {

@@ -22,7 +22,10 @@ use serde_saphyr::{Location, Spanned};
 use tripod_common::durability::{Durability, WhenSiteLost};
 use tripod_storage::version::FormatVersion;
 
-pub use self::{hosts::Member, tiebreaker::Tiebreaker};
+pub use self::{
+    hosts::Member,
+    tiebreaker::{TIEBREAKER, Tiebreaker},
+};
 use crate::{
     centers::{
         deploy::{lifetime::Lifetime, pki::Pki},
@@ -431,7 +434,9 @@ impl Manifest {
     /// unavailable.
     #[must_use]
     pub fn requires_remote_quorum(&self) -> bool {
-        self.durability() == Durability::Site && self.when_site_lost != WhenSiteLost::FallBack
+        self.durability() == Durability::Site
+            && self.when_site_lost != WhenSiteLost::FallBack
+            && !self.is_spread()
     }
 
     /// Returns how many more remote members can fail before site-durable writes stop, or `None` if
@@ -477,8 +482,17 @@ fn durability<'de, D: Deserializer<'de>>(
 pub(crate) mod tests {
     use super::*;
 
-    /// The example manifest from the documentation.
-    pub(crate) const EXAMPLE: &str = include_str!("../../../examples/three-center/city.yaml");
+    /// The example manifest from the documentation, without its tiebreaker.
+    pub(crate) const EXAMPLE: &str =
+        without_last_line(include_str!("../../../examples/three-center/city.yaml"));
+
+    pub(crate) const fn without_last_line(text: &str) -> &str {
+        let mut end = text.len() - 1;
+        while text.as_bytes()[end - 1] != b'\n' {
+            end -= 1;
+        }
+        text.split_at(end).0
+    }
 
     /// The example with all its centers in one site.
     pub(crate) fn one_site() -> String {
@@ -515,6 +529,7 @@ pub(crate) mod tests {
         let voters = |center: &Center| center.members.iter().filter(|m| !m.value.learner).count();
         assert_eq!(manifest.centers().map(voters).collect::<Vec<_>>(), [2, 2, 1]);
         assert_eq!(manifest.members().count(), 7);
+        assert!(manifest.tiebreaker.is_none(), "it must be the example's last line");
         assert_eq!(manifest.sites(), ["shanghai", "beijing"]);
         assert_eq!(manifest.preference(), ["production", "recovery", "remote"]);
     }
@@ -606,7 +621,8 @@ pub(crate) mod tests {
     #[test]
     fn schema_describes_manifest_fields() {
         let schema = Manifest::schema();
-        for part in ["round-trip-ms", "within-center", "local-recovery", "learner", "Name of the"] {
+        for part in ["round-trip-ms", "within-center", "local-recovery", "learner", "password-file"]
+        {
             assert!(schema.contains(part), "{part}: {schema}");
         }
     }

@@ -1,4 +1,5 @@
-//! Renders each machine's files: a configuration, systemd units and an install script.
+//! Renders each machine's files: a configuration, systemd units and an install script. The tiebreaker's
+//! machine has the layout of a member's.
 //!
 //! All paths in the configuration are relative to the member's directory, which is
 //! `/var/lib/tripod` once installed. The files therefore also work in place, which `tripod center
@@ -21,7 +22,7 @@ use crate::{
         pki::{SERVER_CERT_FILE, SERVER_KEY_FILE},
     },
     centers::rules::proof::Expected,
-    config::{CenterMember, ClusterState, document::Document},
+    config::{CenterMember, ClusterState, document::Document, memory::MEMORY_LIMIT_BYTES_MIN},
 };
 
 /// The client port, as in etcd.
@@ -57,6 +58,9 @@ const HEARTBEAT_MS_MIN: u64 = 100;
 const ELECTION_TIMEOUT_MS_MIN: u64 = 1_000;
 /// The election timeout, in heartbeat intervals.
 const HEARTBEATS_PER_ELECTION: u64 = 10;
+
+/// The tiebreaker's storage quota. It keeps an hour's versions of one small record.
+const TIEBREAKER_QUOTA_BYTES: u64 = 64 << 20;
 
 /// The rendered files of one machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -122,26 +126,85 @@ pub fn center_members(manifest: &Manifest) -> Vec<CenterMember> {
     manifest.members().map(member).collect()
 }
 
-/// Renders the files of every machine. `state` says what a member does if it has no data.
+/// Renders the files of every member's machine. `state` says what a member does if it has no data.
 #[must_use]
 pub fn machines(manifest: &Manifest, state: ClusterState) -> Vec<Machine> {
     let machine = |(center, member): (&Center, &Member)| {
+        let (cluster, Center { name, site, .. }) = (manifest.name(), center);
+        let description = format!("member {} of cluster {cluster} ({name}, {site})", member.name);
         let mut files = vec![
             (CONFIG_FILE, config(manifest, center, member, state)),
-            (UNIT_FILE, unit(manifest, center, member)),
-            (INSTALL_FILE, install(manifest, member)),
+            (UNIT_FILE, unit(&description, backup::directory(manifest))),
+            (INSTALL_FILE, install(manifest, &member.name)),
         ];
         if manifest.kubernetes {
             files.push((NODE_UNIT_FILE, node_unit(center, member)));
         }
-        let hosts = [member.address.to_string()]
-            .into_iter()
-            .chain(member.host_name.clone())
-            .chain(manifest.pki().names)
-            .collect();
+        let hosts = hosts(member).chain(manifest.pki().names).collect();
         Machine { member: member.name.clone(), hosts, files }
     };
     manifest.members().map(machine).collect()
+}
+
+fn hosts(member: &Member) -> impl Iterator<Item = String> {
+    [member.address.to_string()].into_iter().chain(member.host_name.clone())
+}
+
+/// Returns the name that the members' certificates must have, if Tripod installs the tiebreaker. That
+/// admits no other client, and need not restart when the members change.
+#[must_use]
+pub fn tiebreaker_client_name(manifest: &Manifest) -> Option<String> {
+    manifest.tiebreaker_machine().map(|_| format!("member.{}.tripod.invalid", manifest.name()))
+}
+
+/// Returns the tiebreaker's `initial-cluster-token`, which is no manifest's name.
+pub(super) fn tiebreaker_token(manifest: &Manifest) -> String {
+    format!("{}.tiebreaker", manifest.name())
+}
+
+/// Returns the name and client URL of the tiebreaker, if Tripod installs it. It is in no site or center.
+#[must_use]
+pub fn tiebreaker_member(manifest: &Manifest) -> Option<CenterMember> {
+    let machine = manifest.tiebreaker_machine()?;
+    let client_url = client_url(manifest, machine).parse().expect("built from an IP address");
+    let (name, (site, center)) = (machine.name.clone(), Default::default());
+    Some(CenterMember { name, site, center, client_url })
+}
+
+/// Renders the files of the tiebreaker, if Tripod installs it. They name no member.
+#[must_use]
+pub fn tiebreaker(manifest: &Manifest) -> Option<Machine> {
+    let machine = manifest.tiebreaker_machine()?;
+    let files = vec![
+        (CONFIG_FILE, tiebreaker_config(manifest, machine)),
+        (UNIT_FILE, unit(&format!("tiebreaker of cluster {}", manifest.name()), None)),
+        (INSTALL_FILE, install(manifest, &machine.name)),
+    ];
+    Some(Machine { member: machine.name.clone(), hosts: hosts(machine).collect(), files })
+}
+
+pub(super) fn tiebreaker_config(manifest: &Manifest, machine: &Member) -> String {
+    let mut file = Document::default();
+    let (client, peer) = (client_url(manifest, machine), url(manifest, machine, PEER_PORT));
+    let tls = || {
+        let mut section = manifest.tls.then(|| tls_files(false))?;
+        section.list("allowed-hostname", tiebreaker_client_name(manifest));
+        Some(section)
+    };
+    file.set("name", &machine.name)
+        .bare("data-dir", "data")
+        .bare("listen-client-urls", &client)
+        .bare("advertise-client-urls", &client)
+        .bare("listen-peer-urls", &peer)
+        .bare("initial-advertise-peer-urls", &peer)
+        .bare("initial-cluster", format!("{}={peer}", machine.name))
+        .set("initial-cluster-token", tiebreaker_token(manifest))
+        .set("quota-backend-bytes", TIEBREAKER_QUOTA_BYTES)
+        .set("memory-limit-bytes", MEMORY_LIMIT_BYTES_MIN)
+        .set("auto-compaction-retention", "1h")
+        .section("client-transport-security", tls())
+        .section("peer-transport-security", tls());
+    with_header(manifest, &file)
 }
 
 pub(crate) fn url(manifest: &Manifest, member: &Member, port: u16) -> String {
@@ -191,6 +254,10 @@ pub(crate) fn config(
     if state == ClusterState::Existing {
         file.bare("initial-cluster-state", state);
     }
+    with_header(manifest, &file)
+}
+
+fn with_header(manifest: &Manifest, file: &Document) -> String {
     let cluster = manifest.name();
     format!(
         "# Generated by 'tripod center render' for cluster {cluster}. Edit the manifest instead.\n{file}"
@@ -228,7 +295,7 @@ pub(crate) fn settings(manifest: &Manifest, center: &Center, member: &Member) ->
             .bare("when-site-lost", manifest.when_site_lost)
             .section(
                 "tiebreaker",
-                manifest.tiebreaker.as_ref().map(|_| Document::of(&manifest.tiebreaker_settings())),
+                manifest.tiebreaker.as_ref().map(|_| Document::of(manifest.tiebreaker_settings())),
             );
     }
     file.section("orchestrator", manifest.kubernetes.then(|| orchestrator(manifest, member)))
@@ -313,41 +380,39 @@ fn node_unit(center: &Center, member: &Member) -> String {
     )
 }
 
-/// Renders the member's systemd unit from that of the package.
-fn unit(manifest: &Manifest, center: &Center, member: &Member) -> String {
-    let (name, cluster, Center { name: center, site, .. }) =
-        (&member.name, manifest.name(), center);
+/// Renders a server's systemd unit from that of the package.
+fn unit(description: &str, backups: Option<&str>) -> String {
     // With the `-`, the member starts even if the directory is missing.
-    let backups = backup::directory(manifest).map(|dir| format!("-{dir} ")).unwrap_or_default();
+    let backups = backups.map(|dir| format!("-{dir} ")).unwrap_or_default();
     include_str!("../../../scripts/package/tripod.service")
-        .replace(
-            "=Tripod member",
-            &format!("=Tripod member {name} of cluster {cluster} ({center}, {site})"),
-        )
+        .replace("=Tripod member", &format!("=Tripod {description}"))
         .replace("ReadWritePaths=", &format!("ReadWritePaths={backups}"))
 }
 
-/// Returns the files that the install script copies to the member's directory, in that order.
+/// Returns the files that the install script copies to the directory of machine `name`, in that order.
 #[must_use]
-pub fn state_files(manifest: &Manifest) -> Vec<&'static str> {
+pub fn state_files(manifest: &Manifest, name: &str) -> Vec<&'static str> {
     let tls = [CA_FILE, CERT_FILE, KEY_FILE].into_iter().filter(|_| manifest.tls);
-    let backup = backup::files(manifest).into_iter().map(|(_, name)| name);
+    if manifest.is_tiebreaker(name) {
+        return tls.chain([CONFIG_FILE]).collect();
+    }
+    let copies = backup::files(manifest).into_iter().chain(manifest.tiebreaker_files());
     let server = [SERVER_CERT_FILE, SERVER_KEY_FILE]
         .into_iter()
         .filter(|_| manifest.pki().has_server_certificate());
-    tls.chain(server).chain(backup).chain([MANIFEST_FILE, CONFIG_FILE]).collect()
+    tls.chain(server).chain(copies.map(|it| it.1)).chain([MANIFEST_FILE, CONFIG_FILE]).collect()
 }
 
-fn install(manifest: &Manifest, member: &Member) -> String {
+fn install(manifest: &Manifest, name: &str) -> String {
+    let is_member = !manifest.is_tiebreaker(name);
     format!(
         "#!/bin/sh\n\
-         # Installs and starts member {name}. Run as root, and again after every manifest change.\n\
+         # Installs and starts {name}. Run as root, and again after every manifest change.\n\
          files='{files}'\nunits='{units}'\nbackups='{backups}'\nencrypted={encrypted}\n{script}",
-        name = member.name,
-        files = state_files(manifest).join(" "),
-        units = if manifest.kubernetes { "tripod tripod-node" } else { "tripod" },
-        backups = backup::directory(manifest).unwrap_or_default(),
-        encrypted = manifest.is_encrypted(),
+        files = state_files(manifest, name).join(" "),
+        units = if is_member && manifest.kubernetes { "tripod tripod-node" } else { "tripod" },
+        backups = backup::directory(manifest).filter(|_| is_member).unwrap_or_default(),
+        encrypted = is_member && manifest.is_encrypted(),
         script = include_str!("install.sh"),
     )
 }
@@ -355,7 +420,7 @@ fn install(manifest: &Manifest, member: &Member) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::centers::deploy::manifest::tests::EXAMPLE;
+    use crate::centers::deploy::manifest::tests::{EXAMPLE, without_last_line};
 
     fn file(machine: &Machine, name: &str) -> String {
         machine.files.iter().find(|(file, _)| *file == name).unwrap().1.clone()
@@ -380,17 +445,17 @@ mod tests {
         ] {
             assert!(config.lines().any(|actual| actual == line), "{line}: {config}");
         }
-        assert!(config.contains("default-durability: quorum\nwhen-site-lost: fail\n"), "{config}");
-        let extra = "durability: site\nwhen-site-lost: fall-back\nkubernetes: true\n";
+        assert!(
+            config.contains("default-durability: site\nwhen-site-lost: fall-back\n"),
+            "{config}"
+        );
+        let extra = "durability: quorum\nkubernetes: true\n";
         let machine = &super::machines(
             &Manifest::parse(&format!("{EXAMPLE}{extra}")).unwrap(),
             ClusterState::New,
         )[2];
         let config = file(machine, CONFIG_FILE);
-        assert!(
-            config.contains("default-durability: site\nwhen-site-lost: fall-back\n"),
-            "{config}"
-        );
+        assert!(config.contains("default-durability: quorum\nwhen-site-lost: fail\n"), "{config}");
         assert!(config.contains("orchestrator:\n  listen: \"10.81.2.1:6443\"\n"), "{config}");
         assert!(!config.contains(state), "{config}");
         assert!(config.contains("  pod-security-level: baseline\n"), "{config}");
@@ -432,13 +497,27 @@ mod tests {
     #[test]
     fn renders_the_same_file_as_the_previous_release() {
         let example = include_str!("../../../examples/three-center/city-kubernetes.yaml");
-        let manifest =
-            Manifest::parse(&[example, include_str!("testdata/options.yaml")].concat()).unwrap();
+        let manifest = Manifest::parse(
+            &[without_last_line(example), include_str!("testdata/options.yaml")].concat(),
+        )
+        .unwrap();
         let text = file(&machines(&manifest, ClusterState::New)[0], CONFIG_FILE);
         assert_eq!(text, include_str!("testdata/p1.yaml"));
         let (center, member) = manifest.members().next().unwrap();
         let read = crate::config::flags::file::parse(&text, CONFIG_FILE, &mut Vec::new()).unwrap();
         assert_eq!(settings(&manifest, center, member).config().unwrap(), read);
+    }
+
+    #[test]
+    fn members_get_copies_of_the_files_for_an_existing_tiebreaker() {
+        let keys = "endpoints: ['https://a:1', 'https://b:1'], user: u, password-file: /p";
+        let manifest = Manifest::parse(&format!("{EXAMPLE}tiebreaker: {{{keys}}}")).unwrap();
+        let machine = &machines(&manifest, ClusterState::New)[0];
+        let section = "\ntiebreaker:\n  endpoints: \"https://a:1,https://b:1\"\n  \
+                       password-file: \"tiebreaker-password\"\n  user: \"u\"\naudit-log";
+        assert!(file(machine, CONFIG_FILE).contains(section), "{machine:?}");
+        assert!(file(machine, INSTALL_FILE).contains(" tiebreaker-password "));
+        assert_eq!(tiebreaker(&manifest), None);
     }
 
     #[test]

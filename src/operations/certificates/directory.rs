@@ -34,7 +34,7 @@ pub enum Skipped {
 
 /// A member's or client's certificate.
 pub(super) struct Leaf {
-    name: String,
+    pub(super) name: String,
     pub(super) cert_file: PathBuf,
     pub(super) key_file: PathBuf,
     pub(super) ca_file: PathBuf,
@@ -166,7 +166,7 @@ pub(super) fn lifetime_s(info: &CertInfo) -> i64 {
 }
 
 fn rendered_leaves(path: &Path, manifest: &Manifest) -> Vec<Leaf> {
-    let members = manifest.members().map(|(_, member)| member.name.as_str());
+    let members = manifest.machines().map(|machine| machine.name.as_str());
     let leaf = |name: &str| {
         let [cert_file, key_file, ca_file] =
             [CERT_FILE, KEY_FILE, CA_FILE].map(|file| path.join(name).join(file));

@@ -109,17 +109,29 @@ fn begin(directory: &Directory, lifetime: Option<Lifetime>, now: i64) -> Result<
 /// Fails unless every member has loaded the files of the rotation's current step.
 async fn check_members(plan: &Plan, directory: &Directory, rotation: &Rotation) -> Result<()> {
     let members = members(plan, directory)?;
-    let leaf = directory.leaves.first().ok_or(Error::NoClientCertificate)?;
-    let (cert_file, key_file) = (leaf.cert_file.clone(), leaf.key_file.clone());
-    let settings = Settings { cert_file, key_file, ..Settings::default() };
-    let tls = Arc::new(Connector::new(settings, Trust::File(leaf.ca_file.clone()))?);
+    let manifest = directory.manifest.as_ref();
+    let connect = |(name, url): &(String, Url)| {
+        let mut leaves = directory.leaves.iter();
+        let leaf = match manifest.filter(|it| it.is_tiebreaker(name)) {
+            // It admits only the members.
+            Some(manifest) => {
+                leaves.find(|leaf| manifest.members().any(|it| it.1.name == leaf.name))
+            }
+            None => leaves.next(),
+        };
+        let leaf = leaf.ok_or(Error::NoClientCertificate)?;
+        let (cert_file, key_file) = (leaf.cert_file.clone(), leaf.key_file.clone());
+        let settings = Settings { cert_file, key_file, ..Settings::default() };
+        Ok((url.clone(), Arc::new(Connector::new(settings, Trust::File(leaf.ca_file.clone()))?)))
+    };
+    let targets = members.iter().map(connect).collect::<Result<Vec<_>>>()?;
     let [old, new] =
         [&rotation.old, &rotation.new].map(|ca| CertificateStatus::from_pem("", &ca.certificate));
     let new = new.first().ok_or(Error::MalformedNewCa)?;
-    let connect = |(_, url): &(_, Url)| RecoveryClient::new(url.clone(), Some(Arc::clone(&tls)));
+    let client = |(url, tls)| RecoveryClient::new(url, Some(tls));
     let deadline = Instant::now() + LOAD_TIMEOUT;
     loop {
-        let reports = join_all(members.iter().map(connect).map(fetch)).await;
+        let reports = join_all(targets.iter().cloned().map(client).map(fetch)).await;
         check_fencing(plan, reports.iter().flatten())?;
         let lag = |((name, _), report): (&(String, Url), _)| {
             let reason = match report {
@@ -151,11 +163,12 @@ fn check_fencing<'a>(plan: &Plan, mut reports: impl Iterator<Item = &'a Report>)
     }
 }
 
-/// Returns the name and client URL of each member.
+/// Returns the name and client URL of each member, and of the tiebreaker if Tripod installs it.
 fn members(plan: &Plan, directory: &Directory) -> Result<Vec<(String, Url)>> {
     let members: Vec<(String, Url)> = match &directory.manifest {
         Some(manifest) if plan.endpoints.is_empty() => {
             let members = rendered::center_members(manifest).into_iter();
+            let members = members.chain(rendered::tiebreaker_member(manifest));
             members.map(|member| (member.name, member.client_url)).collect()
         }
         _ => plan.endpoints.iter().map(|url| (url.to_string(), url.clone())).collect(),

@@ -2,6 +2,7 @@
 
 mod machines;
 mod ssh;
+mod tiebreaker;
 
 use std::{
     fs,
@@ -14,11 +15,11 @@ use anyhow::{Context as _, bail, ensure};
 use tokio::time::{Instant, sleep};
 use tripod::{
     centers::deploy::{
-        apply::StepKind,
+        apply::{Step, StepKind, TiebreakerPlan},
         coordinator::{ApplyPlan, Downtime},
         rendered,
     },
-    config::{CenterMember, ClusterState},
+    config::ClusterState,
     deployment::{Coordinator, Health, HttpMembers, Manifest},
 };
 
@@ -79,7 +80,10 @@ pub(super) async fn run(args: &ApplyArgs) -> anyhow::Result<()> {
          disks, or restore a backup. For a new cluster, use another --dir. Nothing was changed.",
         dir.display()
     );
-    output::print_line(&describe(&plan));
+    let around = tiebreaker::plan(&manifest, &manifests, &machines).await?;
+    let steps = around.update.iter().map(|it| &it.0).chain(&plan.steps);
+    let steps: Vec<_> = steps.chain(around.removals.iter().map(|it| &it.0)).collect();
+    output::print_line(&describe(&steps, &plan, &around));
     let last = fs::read(dir.join(rendered::MANIFEST_FILE)).unwrap_or_default();
     if let Some(host) = machines.with_other_manifest([text.as_bytes(), &last]) {
         output::print_line(&format!(
@@ -88,7 +92,7 @@ pub(super) async fn run(args: &ApplyArgs) -> anyhow::Result<()> {
             dir.display()
         ));
     }
-    if (args.consent.dry_run || !plan.steps.is_empty()) && !args.consent.ask()? {
+    if (args.consent.dry_run || !steps.is_empty()) && !args.consent.ask()? {
         return Ok(());
     }
     render::write_files(&manifest, &text, dir, ClusterState::Existing)?;
@@ -99,8 +103,10 @@ pub(super) async fn run(args: &ApplyArgs) -> anyhow::Result<()> {
     let stopwatch = Stopwatch::start();
     let coordinator = Coordinator::new(&manifest, HttpMembers::rendered(&manifest, dir)?);
     let coordinator = stopwatch.follow(coordinator);
+    tiebreaker::update(&around, &machines, &stopwatch).await?;
     Box::pin(coordinator.apply(&machines, &plan)).await?;
-    record(&manifest, &text, dir, &previous)?;
+    tiebreaker::retire(&around, &machines, &stopwatch).await?;
+    record(&manifest, &text, dir, &manifests)?;
     let kubeconfig = super::kubernetes::kubeconfig_path(dir);
     if manifest.kubernetes && !kubeconfig.exists() {
         tripod_common::fs::replace_file(
@@ -123,11 +129,10 @@ fn record(
     manifest: &Manifest,
     text: &str,
     dir: &Path,
-    previous: &[CenterMember],
+    previous: &[Manifest],
 ) -> anyhow::Result<()> {
-    for former in
-        previous.iter().filter(|it| manifest.members().all(|(_, own)| own.name != it.name))
-    {
+    let previous = previous.iter().flat_map(Manifest::machines);
+    for former in previous.filter(|it| manifest.machines().all(|own| own.name != it.name)) {
         let path = dir.join(&former.name);
         // 'up' and 'backup restore' leave data there.
         if path.exists() && !path.join("data").exists() {
@@ -179,9 +184,9 @@ fn copy_rendered(from: &Path, to: &Path, depth: u8) -> std::io::Result<()> {
     Ok(())
 }
 
-fn describe(plan: &ApplyPlan) -> String {
-    let mut text = String::from(if plan.steps.is_empty() { "Nothing to do.\n" } else { "\n" });
-    for (number, step) in (1..).zip(&plan.steps) {
+fn describe(steps: &[&Step], plan: &ApplyPlan, tiebreaker: &TiebreakerPlan) -> String {
+    let mut text = String::from(if steps.is_empty() { "Nothing to do.\n" } else { "\n" });
+    for (number, step) in (1..).zip(steps) {
         let cost = step.downtime.map(|reason| format!("; WRITES FAIL, because {reason}"));
         text += &format!("{number:3}. {step}{}\n", cost.unwrap_or_default());
     }
@@ -190,6 +195,9 @@ fn describe(plan: &ApplyPlan) -> String {
         text += &format!(
             "\nThe former machine of {name} at {host} is unreachable, and keeps its data and keys.\n"
         );
+    }
+    for warning in tiebreaker.warnings.iter().chain(&plan.durability_change) {
+        text += &format!("\nWarning: {warning}.\n");
     }
     text
 }

@@ -8,7 +8,7 @@ use std::{
     collections::BTreeSet,
     fs,
     os::unix::fs::PermissionsExt as _,
-    path::Path,
+    path::{Path, PathBuf},
     time::{SystemTime, UNIX_EPOCH},
 };
 
@@ -16,6 +16,8 @@ use anyhow::{Context as _, bail};
 use tripod::{
     admin::ClientRole,
     centers::deploy::{
+        apply::Installed,
+        backup,
         manifest::{APPLICATION_DIR, BROWSER_DIR, CA_DIR, CLIENT_DIR, Manifest, Member},
         pki::{SERVER_CERT_FILE, SERVER_KEY_FILE},
         rendered::{self, CA_FILE, CERT_FILE, KEY_FILE, MANIFEST_FILE},
@@ -29,7 +31,7 @@ use tripod::{
 use tripod_common::{fs::replace_file, text::shell_quote};
 use tripod_net::tls::{CertKeyPair, CertificateAuthority, Subject};
 
-use super::pki;
+use super::{copied_files::CopiedFiles, pki};
 
 /// Environment variables for clients, one per line.
 pub(super) const ENV_FILE: &str = "env";
@@ -76,7 +78,8 @@ pub(super) fn write_files(
     state: ClusterState,
 ) -> anyhow::Result<()> {
     check_output_dir(manifest, dir)?;
-    let backup_files = super::backup_files::BackupFiles::read(manifest)?;
+    let backup_files = CopiedFiles::read("backup", backup::files(manifest))?;
+    let tiebreaker_files = CopiedFiles::read("tiebreaker", manifest.tiebreaker_files())?;
     let keys = super::encryption_keys::load_or_generate(manifest, dir)?;
     let (trusted, machines) = (pki::trusted(manifest)?, rendered::machines(manifest, state));
     let servers = machines
@@ -94,27 +97,32 @@ pub(super) fn write_files(
     };
     write_keys(dir)?;
     for (machine, server) in machines.into_iter().zip(servers) {
-        let member_dir = dir.join(&machine.member);
-        create_private_dir(&member_dir)?;
+        let member_dir = write_machine(&machine, dir)?;
         backup_files.write(&member_dir)?;
+        tiebreaker_files.write(&member_dir)?;
         write_keys(&member_dir)?;
         write_manifest(text, &member_dir)?;
-        for (name, text) in &machine.files {
-            replace_file(&member_dir.join(name), text.as_bytes(), 0o644)?;
-        }
         if let Some(server) = server {
             server
                 .replace(&member_dir.join(SERVER_CERT_FILE), &member_dir.join(SERVER_KEY_FILE))?;
         }
         if let Some(ca) = &ca {
+            let hosts = machine.hosts.into_iter().chain(rendered::tiebreaker_client_name(manifest));
+            let role = Some(ClientRole::Member);
             ensure_certificate(
                 ca,
                 lifetime_s,
                 &member_dir,
-                ClientRole::Member,
+                role,
                 &machine.member,
-                machine.hosts,
+                hosts.collect(),
             )?;
+        }
+    }
+    if let Some(machine) = rendered::tiebreaker(manifest) {
+        let own_dir = write_machine(&machine, dir)?;
+        if let Some(ca) = &ca {
+            ensure_certificate(ca, lifetime_s, &own_dir, None, &machine.member, machine.hosts)?;
         }
     }
     for (name, role, common_name) in CLIENTS {
@@ -125,12 +133,30 @@ pub(super) fn write_files(
         let client_dir = dir.join(name);
         create_private_dir(&client_dir)?;
         if let Some(ca) = &ca {
-            ensure_certificate(ca, lifetime_s, &client_dir, role, common_name, Vec::new())?;
+            ensure_certificate(ca, lifetime_s, &client_dir, Some(role), common_name, Vec::new())?;
         }
         let env = client_env(manifest, &client_dir)?;
         replace_file(&client_dir.join(ENV_FILE), env.as_bytes(), 0o644)?;
     }
     backup_files.write(&dir.join(CLIENT_DIR))
+}
+
+/// Writes the rendered files of `machine`, and returns their directory.
+fn write_machine(machine: &rendered::Machine, root: &Path) -> anyhow::Result<PathBuf> {
+    let dir = root.join(&machine.member);
+    create_private_dir(&dir)?;
+    for (name, text) in &machine.files {
+        replace_file(&dir.join(name), text.as_bytes(), 0o644)?;
+    }
+    Ok(dir)
+}
+
+/// Returns what it means that `manifest` makes `site` the default durability of the files in `dir`.
+pub(super) fn durability_change(manifest: &Manifest, dir: &Path) -> Option<String> {
+    manifest.members().find_map(|(_, member)| {
+        let config = fs::read_to_string(dir.join(&member.name).join(rendered::CONFIG_FILE)).ok()?;
+        Installed::parse(&config).durability_change(manifest)
+    })
 }
 
 /// Returns deployment instructions for the operator.
@@ -141,7 +167,7 @@ pub(super) fn instructions(manifest: &Manifest, dir: &Path) -> String {
         dir.display()
     );
     // Chain with `&&` so that the rollout stops at the first member that fails to come up.
-    let line = |(_, member): (_, &Member)| {
+    let line = |member: &Member| {
         let (dir, name, address) = (shell_quote(dir), &member.name, member.host());
         let scp_host = if address.contains(':') { format!("[{address}]") } else { address.clone() };
         format!(
@@ -153,7 +179,8 @@ pub(super) fn instructions(manifest: &Manifest, dir: &Path) -> String {
     // Least preferred first: the primary site needs the remote one in order to start.
     let (mut members, order) = (manifest.members().collect::<Vec<_>>(), manifest.preference());
     members.sort_by_key(|(center, _)| order.iter().rev().position(|name| *name == center.name));
-    text += &members.into_iter().map(line).collect::<Vec<_>>().join(" && \\\n");
+    let machines = manifest.tiebreaker_machine().into_iter().chain(members.iter().map(|it| it.1));
+    text += &machines.map(line).collect::<Vec<_>>().join(" && \\\n");
     text + "\n" + &usage(manifest, dir)
 }
 
@@ -312,12 +339,12 @@ fn load_or_create_ca(manifest: &Manifest, root: &Path) -> anyhow::Result<Authori
 }
 
 /// Writes a certificate and the trusted CAs to `dir`. An existing certificate is reused if it
-/// still matches and is not close to expiry.
+/// still matches and is not close to expiry. One without a `role` is valid only for a server.
 fn ensure_certificate(
     ca: &Authority,
     lifetime_s: i64,
     dir: &Path,
-    role: ClientRole,
+    role: Option<ClientRole>,
     name: &str,
     hosts: Vec<String>,
 ) -> anyhow::Result<()> {
@@ -325,16 +352,16 @@ fn ensure_certificate(
     let current = CertKeyPair::read(&cert, &key).ok().filter(|pair| ca.has_issued(&pair.cert_pem));
     let is_reusable = current.and_then(|pair| parse_leaf(&pair.cert_pem)).is_some_and(|leaf| {
         !is_due(&leaf, lifetime_s, now())
-            && leaf.organizations == [role.organization()]
+            && leaf.organizations == role.map(ClientRole::organization).as_slice()
             && hosts.iter().all(|host| leaf.dns.contains(host) || leaf.matches_host(host))
     });
     replace_file(&dir.join(CA_FILE), ca.trust_bundle().as_bytes(), 0o644)?;
     if !is_reusable {
         let issued = ca.signer.issue(&Subject {
             common_name: name.to_owned(),
-            organization: role.organization().to_owned(),
+            organization: role.map(ClientRole::organization).unwrap_or_default().to_owned(),
             server_auth: !hosts.is_empty(),
-            client_auth: true,
+            client_auth: role.is_some(),
             hosts,
             not_before: now() - BACKDATE_SECS,
             not_after: now() + lifetime_s,
@@ -409,6 +436,21 @@ mod tests {
             let issued = read_cert_info(&dir.path().join(name).join(CERT_FILE)).unwrap();
             assert_eq!(issued[0].organizations, [role.organization()], "{name}");
         }
+    }
+
+    #[test]
+    fn tiebreaker_gets_nothing_that_reaches_the_data() {
+        let (dir, text) = (tempfile::tempdir().unwrap(), format!("{CITY}kubernetes: true\n"));
+        write(&Manifest::parse(&text).unwrap(), &text, dir.path()).unwrap();
+        let files = fs::read_dir(dir.path().join("tiebreaker")).unwrap();
+        let files: BTreeSet<_> = files.map(|it| it.unwrap().file_name()).collect();
+        let want = [CA_FILE, "install.sh", KEY_FILE, CERT_FILE, "tripod.service", "tripod.yaml"];
+        assert_eq!(Vec::from_iter(files), want);
+        let leaf = |name| read_cert_info(&dir.path().join(name).join(CERT_FILE)).unwrap().remove(0);
+        assert!(!leaf("tiebreaker").client_auth && leaf("tiebreaker").organizations.is_empty());
+        let is_admitted = |name| leaf(name).matches_host("member.city.tripod.invalid");
+        let holders = ["r3", CLIENT_DIR, APPLICATION_DIR, BROWSER_DIR];
+        assert_eq!(holders.map(is_admitted), [true, false, false, false]);
     }
 
     #[test]

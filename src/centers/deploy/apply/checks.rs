@@ -1,6 +1,6 @@
 //! What prevents a plan, what a step must wait for, and what it costs.
 
-use tripod_storage::version::FORMAT_VERSION_MAX;
+use tripod_storage::{command::Command, version::FORMAT_VERSION_MAX};
 
 use super::{Machine, Observed, Step, StepKind};
 use crate::{
@@ -140,9 +140,7 @@ impl Observed<'_> {
         let voters = self.machines.iter().filter(|machine| votes(machine)).count();
         let remote = self.machines.iter().filter(|machine| self.is_remote(machine));
         let others = remote.filter(|other| other.name() != machine.name()).count();
-        // Even with `fall-back`, writes first wait for seconds, until the REMOTE alarm is raised.
-        let confirms = self.is_remote(machine)
-            && machine.installed.as_ref().is_some_and(|it| it.text("default-durability") == "site");
+        let confirms = self.is_remote(machine) && self.needs_remote_majority();
         if self.has_failed(machine) || step.kind == StepKind::Demote {
             None
         } else if is_restart && votes(machine) && voters - 1 < majority(voters) {
@@ -151,6 +149,19 @@ impl Observed<'_> {
             let needed = if is_restart { majority(others + 1) } else { 1 };
             (confirms && others < needed).then_some("too few remote members remain to confirm them")
         }
+    }
+
+    /// Returns whether writes fail, and do not just pause, without a majority of the remote members.
+    fn needs_remote_majority(&self) -> bool {
+        let (Some((leader, report)), Some(raft)) = (self.leader(), self.raft()) else {
+            return false;
+        };
+        let is_set = |key, value| leader.installed.as_ref().is_some_and(|it| it.text(key) == value);
+        // In earlier versions, writes time out before they fall back.
+        let goes_alone = is_set("when-site-lost", "fall-back")
+            && raft.cluster_version >= Command::Alone(true).min_cluster_version()
+            && report.tiebreaker.iter().all(|it| it.error.is_none() && it.grant.is_some());
+        is_set("default-durability", "site") && !goes_alone && !self.layout.is_spread()
     }
 
     /// Returns what `step`, the first one of the plan, must wait for.

@@ -17,7 +17,9 @@ const FREE_KIB_MIN: u64 = 1 << 20;
 pub struct Expected<'a> {
     /// The manifest.
     pub manifest: &'a Manifest,
-    /// The member's address.
+    /// The name of the member, or of the tiebreaker.
+    pub name: &'a str,
+    /// Its address.
     pub address: &'a str,
     /// The contents of its [`installed_files`], by name.
     pub files: &'a BTreeMap<&'static str, Vec<u8>>,
@@ -39,13 +41,15 @@ pub fn digest(bytes: &[u8]) -> String {
     text
 }
 
-/// Returns the path of each rendered file on a machine, by name. The configuration is left out.
+/// Returns the path of each rendered file on `machine`, by name. The configuration is left out.
 #[must_use]
-pub fn installed_files(manifest: &Manifest) -> BTreeMap<&'static str, String> {
-    let keys = manifest.is_encrypted().then_some(rendered::ENCRYPTION_KEY_FILE);
-    let state =
-        rendered::state_files(manifest).into_iter().filter(|it| *it != rendered::CONFIG_FILE);
-    let units = manifest.kubernetes.then_some(rendered::NODE_UNIT_FILE).into_iter();
+pub fn installed_files(manifest: &Manifest, machine: &str) -> BTreeMap<&'static str, String> {
+    let is_node = manifest.kubernetes && !manifest.is_tiebreaker(machine);
+    let keys = (is_node && manifest.is_encrypted()).then_some(rendered::ENCRYPTION_KEY_FILE);
+    let state = rendered::state_files(manifest, machine)
+        .into_iter()
+        .filter(|it| *it != rendered::CONFIG_FILE);
+    let units = is_node.then_some(rendered::NODE_UNIT_FILE).into_iter();
     let units =
         units.chain([rendered::UNIT_FILE]).map(|it| (it, format!("/etc/systemd/system/{it}")));
     state.chain(keys).map(|name| (name, format!("/var/lib/tripod/{name}"))).chain(units).collect()
@@ -71,9 +75,10 @@ impl<'a> Facts<'a> {
     /// Returns the machine's state, without its faults.
     #[must_use]
     pub fn state(&self, expected: &Expected<'_>) -> MachineState {
-        let differing = installed_files(expected.manifest).into_iter().filter(|(name, path)| {
-            self.get(path) != expected.files.get(name).map(|bytes| digest(bytes)).as_deref()
-        });
+        let differing =
+            installed_files(expected.manifest, expected.name).into_iter().filter(|(name, path)| {
+                self.get(path) != expected.files.get(name).map(|bytes| digest(bytes)).as_deref()
+            });
         let (mut needs_restart, mut outdated): (Vec<_>, Vec<_>) =
             differing.map(|(name, _)| name.to_owned()).partition(|name| name.ends_with(".service"));
         if [self.binary(), self.get("running").or(self.binary())]
@@ -124,14 +129,15 @@ impl<'a> Facts<'a> {
                 free_kib >> 10
             ),
         );
-        let kubernetes = manifest.kubernetes.then_some(rendered::KUBERNETES_PORT);
+        let is_node = manifest.kubernetes && !manifest.is_tiebreaker(expected.name);
+        let kubernetes = is_node.then_some(rendered::KUBERNETES_PORT);
         let config = self.file("config").unwrap_or_default();
         for port in [rendered::CLIENT_PORT, rendered::PEER_PORT].into_iter().chain(kubernetes) {
             let is_free = !self.lists("listening", &format!("{port:04X}"));
             let fault = format!("port {port} is in use; stop the program that listens on it");
             require(is_free || config.contains(&format!(":{port}")), &fault);
         }
-        for program in ["containerd", "runc", "nft"].iter().filter(|_| manifest.kubernetes) {
+        for program in ["containerd", "runc", "nft"].iter().filter(|_| is_node) {
             let fault = format!("'kubernetes: true' needs the program {program}; install it");
             require(self.lists("programs", program), &fault);
         }

@@ -3,9 +3,14 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
+use tripod_common::durability::Durability;
 
+use super::{Step, StepKind};
 use crate::{
-    centers::protocol::{MemberReport, MembershipEntry},
+    centers::{
+        deploy::{manifest::Manifest, rendered},
+        protocol::{MemberReport, MembershipEntry},
+    },
     config::{CenterMember, Config, Url},
 };
 
@@ -61,6 +66,28 @@ impl Installed {
         let entries = self.0.get("center-members").and_then(Value::as_array).into_iter().flatten();
         let entries = entries.take(crate::config::CENTER_MEMBERS_MAX);
         entries.filter_map(|entry| entry.as_str()?.parse().ok()).collect()
+    }
+
+    /// Returns what it means that `manifest` makes `site` the default durability, unless it is already.
+    #[must_use]
+    pub fn durability_change(&self, manifest: &Manifest) -> Option<String> {
+        let was_site = self.text("default-durability") == "site";
+        if was_site || manifest.durability() != Durability::Site || manifest.is_spread() {
+            return None;
+        }
+        let (ms, site) = (manifest.round_trips().between_sites, manifest.primary_site());
+        let seconds = (3 * rendered::election_timeout_ms(manifest)).div_ceil(1_000);
+        let when_lost = match manifest.requires_remote_quorum() {
+            true => "stop until it returns".to_owned(),
+            false => format!("pause for about {seconds} s, and then go on without it"),
+        };
+        let unless = if manifest.tiebreaker.is_some() { ", and remove the tiebreaker" } else { "" };
+        Some(format!(
+            "the default durability changes from quorum to site, so that acknowledged writes survive \
+             the loss of {site}. Each write then waits for the remote site, which takes about {ms} ms. \
+             When that site is lost, writes {when_lost}. To keep quorum, set 'durability: quorum' in \
+             the manifest{unless}"
+        ))
     }
 
     /// Returns its own member.
@@ -154,8 +181,8 @@ impl Machine {
         urls.any(|url| [self.host(), old.host()].contains(&url.host()))
     }
 
-    /// Returns what needs a restart and what needs a reload, for the member to run with `config`.
-    pub(super) fn differences(&self, config: &str) -> (Vec<String>, Vec<String>) {
+    /// Returns the step after which it runs with `config` and its other files, unless it does.
+    pub(super) fn update(&self, config: &str) -> Option<Step> {
         let (old, new) = (self.installed.clone().unwrap_or_default(), Installed::parse(config));
         let keys: BTreeSet<_> = old.0.keys().chain(new.0.keys()).cloned().collect();
         let changed = keys.into_iter().filter(|key| old.0.get(key) != new.0.get(key));
@@ -164,6 +191,14 @@ impl Machine {
             changed.partition(|key| can_reload && Config::RELOADED_KEYS.contains(&key.as_str()));
         let MachineState { needs_restart, mut outdated, .. } = self.state();
         outdated.extend((!reloaded.is_empty()).then(|| "the list of members".to_owned()));
-        ([needs_restart, restart].concat(), outdated)
+        let restart = [needs_restart, restart].concat();
+        let (kind, reasons) = if !self.state().is_running {
+            (StepKind::Start, Vec::new())
+        } else if !restart.is_empty() {
+            (StepKind::Restart, restart)
+        } else {
+            (StepKind::Reload, Some(outdated).filter(|reasons| !reasons.is_empty())?)
+        };
+        Some(Step { reasons, ..Step::new(kind, self.name(), self.host()) })
     }
 }

@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::centers::{deploy::manifest::tests::EXAMPLE, protocol::PeerContact};
+use crate::centers::{
+    deploy::manifest::tests::EXAMPLE,
+    protocol::{Grant, PeerContact, TiebreakerReport},
+};
 
 const THREE: &str = include_str!("../../../../examples/three-center/one-center.yaml");
 const SETTING: &str = "settings: {log-level: warn}\n";
@@ -237,6 +240,7 @@ fn finds_each_fault_of_a_machine() {
     let files = BTreeMap::from([(rendered::CA_FILE, b"-----B-----ours-----E-----".to_vec())]);
     let expected = Expected {
         manifest: &manifest,
+        name: "m1",
         address: "10.81.1.1",
         files: &files,
         binary_digest: "ab",
@@ -261,4 +265,59 @@ fn finds_each_fault_of_a_machine() {
     ] {
         assert!(matches!(&faults(change)[..], [fault] if fault.contains(want)), "{change}");
     }
+}
+
+#[test]
+fn remote_majority_is_needed_only_if_the_leader_cannot_go_on_without_it() {
+    let has_downtime = |text: &str, tiebreaker: Option<Option<Grant>>| {
+        let mut machines = running(text);
+        let leader = machines[0].report.as_mut().unwrap();
+        leader.raft.as_mut().unwrap().cluster_version = tripod_storage::version::FORMAT_VERSION_MAX;
+        leader.tiebreaker = tiebreaker.map(|grant| TiebreakerReport { grant, error: None });
+        let plan = plan(machines, &(text.to_owned() + SETTING));
+        assert!(plan.starts_with("Restart "), "{plan}");
+        plan.contains('!')
+    };
+    let thin = without(EXAMPLE, &["r3"]);
+    assert!(!has_downtime(&thin, None) && !has_downtime(&thin, Some(Some(Grant::InSync))));
+    assert!(has_downtime(&thin, Some(None)) && has_downtime(&(thin + "durability: site\n"), None));
+    let spread = include_str!("../../../../examples/three-center/three-sites.yaml");
+    assert!(!has_downtime(&(without(spread, &["p2", "r2"]) + "durability: site\n"), None));
+}
+
+#[test]
+fn explains_the_new_default_durability_once() {
+    let change = |old: &str, new: &str| {
+        let installed = running(&format!("{EXAMPLE}{old}")).remove(0).installed.unwrap();
+        installed.durability_change(&Manifest::parse(&format!("{EXAMPLE}{new}")).unwrap())
+    };
+    let text = change("durability: quorum", "").unwrap();
+    assert!(text.contains("about 30 ms") && text.contains("set 'durability: quorum'"), "{text}");
+    assert_eq!([change("", ""), change("durability: quorum", "durability: quorum")], [None, None]);
+}
+
+#[test]
+fn tiebreaker_restarts_only_for_its_own_changes() {
+    let parse = |text: &str| Manifest::parse(&format!("{text}tiebreaker: {{address: 10.81.4.1}}"));
+    let (old, new) = (parse(EXAMPLE).unwrap(), without(EXAMPLE, &["r3"]) + SETTING);
+    let (new, member) = (parse(&new).unwrap(), rendered::tiebreaker_member(&old).unwrap());
+    let config = Some(rendered::tiebreaker_config(&old, old.tiebreaker_machine().unwrap()));
+    let state = MachineState { config, has_data: true, is_running: true, ..Default::default() };
+    let plan = |state, is_in_use| {
+        let plan = TiebreakerPlan::new(&new, &Machine::new(member.clone(), state), is_in_use);
+        plan.map(|plan| plan.update.map(|(step, ..)| step.kind))
+    };
+    assert_eq!(plan(Ok(state.clone()), true), Ok(None));
+    let renewed = MachineState { outdated: vec!["member.pem".into()], ..state.clone() };
+    assert_eq!(plan(Ok(renewed), true), Ok(Some(StepKind::Reload)));
+    assert_eq!(plan(Ok(MachineState::default()), false), Ok(Some(StepKind::Start)));
+    assert_eq!(plan(Err("no route".into()), true), Ok(None));
+    assert!(plan(Err("no route".into()), false).is_err());
+    let of_member = running(EXAMPLE).remove(0).state;
+    assert!(plan(of_member.clone(), true).unwrap_err().contains("holds another member"));
+    let mut plan = TiebreakerPlan::default();
+    for state in [Ok(state), of_member, Err("no route".into())] {
+        plan.retire(&new, Machine::new(member.clone(), state));
+    }
+    assert_eq!((plan.removals.len(), plan.warnings.len()), (1, 1));
 }

@@ -75,6 +75,8 @@ pub struct ApplyPlan {
     pub steps: Vec<Step>,
     /// The former machines that cannot be reached, and so keep their data and keys.
     pub abandoned: Vec<CenterMember>,
+    /// What it means that the steps make `site` the default durability, if they do.
+    pub durability_change: Option<String>,
     former: Vec<CenterMember>,
     downtime: Downtime,
 }
@@ -159,8 +161,10 @@ impl Coordinator {
         if let Some((step, reason)) = costly.filter(|_| downtime == Downtime::Refuse) {
             return Err(Apply.refused(Cause::Downtime { step, reason }));
         }
+        let durability_change = (observed.machines.iter())
+            .find_map(|it| it.installed.as_ref()?.durability_change(self.manifest()));
         let former = observed.former.into_iter().map(|machine| machine.member).collect();
-        Ok(ApplyPlan { steps, abandoned, former, downtime })
+        Ok(ApplyPlan { steps, abandoned, durability_change, former, downtime })
     }
 
     /// Takes steps until the cluster matches the manifest, and its members have caught up.

@@ -12,7 +12,6 @@ use std::{
 
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_saphyr::Spanned;
 
 use super::{Manifest, ManifestError, invalid};
 
@@ -54,10 +53,15 @@ pub(super) struct MemberFields {
 
 impl From<MemberFields> for Member {
     fn from(MemberFields { name, address, learner }: MemberFields) -> Self {
-        let ip = address.parse().ok();
-        let host_name = ip.is_none().then(|| address.trim_end_matches('.').to_ascii_lowercase());
-        Self { name, address: ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), host_name, learner }
+        member(name, &address, learner)
     }
+}
+
+/// Returns a member at `address`, which is still to be resolved if it is a host name.
+pub(super) fn member(name: String, address: &str, learner: bool) -> Member {
+    let ip = address.parse().ok();
+    let host_name = ip.is_none().then(|| address.trim_end_matches('.').to_ascii_lowercase());
+    Member { name, address: ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), host_name, learner }
 }
 
 impl Member {
@@ -88,7 +92,7 @@ pub(super) fn split(text: &str) -> Result<(&str, BTreeMap<String, IpAddr>), Mani
 
 /// The inverse of [`split`].
 pub(super) fn join(text: &str, manifest: &Manifest) -> String {
-    let named = manifest.members().filter_map(|(_, it)| Some((it.host_name.as_ref()?, it.address)));
+    let named = manifest.machines().filter_map(|it| Some((it.host_name.as_ref()?, it.address)));
     let known: BTreeMap<_, _> = named.collect();
     if known.is_empty() {
         return text.to_owned();
@@ -97,14 +101,18 @@ pub(super) fn join(text: &str, manifest: &Manifest) -> String {
 }
 
 impl Manifest {
-    /// Gives each member that has a host name its address.
+    /// Gives each machine that has a host name its address.
     pub(super) fn resolve(
         &mut self,
         known: &BTreeMap<String, IpAddr>,
         resolver: Resolver<'_>,
     ) -> Result<(), ManifestError> {
         let members = self.centers.iter_mut().flat_map(|center| &mut center.value.members);
-        for Spanned { value: member, referenced: location, .. } in members {
+        let members = members.map(|it| ("member ", &mut it.value, it.referenced));
+        let tiebreaker = self.tiebreaker.as_mut();
+        let tiebreaker =
+            tiebreaker.and_then(|it| Some(("", it.value.machine.as_mut()?, it.referenced)));
+        for (kind, member, location) in members.chain(tiebreaker) {
             let Some(host) = &member.host_name else { continue };
             let address = if is_host_name(host) {
                 known.get(host).copied().map_or_else(|| select(host, resolver), Ok)
@@ -113,8 +121,8 @@ impl Manifest {
                     "invalid address {host:?}: write an IP address, or a host name of letters, digits, '-' and '.'"
                 ))
             };
-            member.address = address
-                .or_else(|it| invalid(*location, format!("member {}: {it}", member.name)))?;
+            member.address =
+                address.or_else(|it| invalid(location, format!("{kind}{}: {it}", member.name)))?;
         }
         Ok(())
     }

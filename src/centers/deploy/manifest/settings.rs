@@ -96,7 +96,7 @@ impl Manifest {
     }
 
     /// Returns the configuration of the first member.
-    fn config(&self) -> Result<Config, String> {
+    pub(super) fn config(&self) -> Result<Config, String> {
         let (center, member) = self.members().next().ok_or("there is no member")?;
         rendered::settings(self, center, member).config().map_err(|invalid| match invalid {
             Invalid::Duplicate => OVERRIDDEN.to_owned(),

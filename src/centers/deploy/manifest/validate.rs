@@ -131,7 +131,7 @@ impl Manifest {
 
     fn validate_pools(&self) -> Result<(), ManifestError> {
         let networks = Orchestrator::default().networks().expect("the default CIDRs are valid");
-        let members: Vec<IpAddr> = self.members().map(|(_, member)| member.address).collect();
+        let members: Vec<IpAddr> = self.machines().map(|machine| machine.address).collect();
         let mut ranges: Vec<PoolRange> = Vec::new();
         for center in self.centers() {
             let Some(pool) = &center.load_balancer else { continue };

@@ -1,4 +1,5 @@
-# Added to examples/three-center/city-kubernetes.yaml, these render p1.yaml.
+# Added to examples/three-center/city-kubernetes.yaml in place of its tiebreaker, these render p1.yaml.
+durability: site
 quota-backend-bytes: 8GiB
 max-request-bytes: 2MiB
 memory-limit-bytes: 1GiB

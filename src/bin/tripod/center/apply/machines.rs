@@ -62,9 +62,9 @@ impl SshMachines {
         previous: &[Manifest],
         ssh_config: Option<PathBuf>,
     ) -> anyhow::Result<Self> {
-        let members = previous.iter().flat_map(Manifest::members).map(|(_, member)| member);
-        let is_former = |it: &&Member| manifest.members().all(|(_, own)| own.address != it.address);
-        let members = members.filter(is_former).chain(manifest.members().map(|(_, member)| member));
+        let members = previous.iter().flat_map(Manifest::machines);
+        let is_former = |it: &&Member| manifest.machines().all(|own| own.address != it.address);
+        let members = members.filter(is_former).chain(manifest.machines());
         let addresses = members.map(|it| (it.host(), it.address.to_string())).collect();
         let binary = fs::read("/proc/self/exe").context("cannot read this program's binary")?;
         let (manifest, binary_digest) = (manifest.clone(), digest(&binary));
@@ -72,10 +72,12 @@ impl SshMachines {
         Ok(Self { manifest, ssh_config, addresses, binary, binary_digest, files, hosts })
     }
 
-    /// Reads the members' files from a rendered directory.
+    /// Reads the machines' files from a rendered directory.
     pub(super) fn load(&mut self, dir: &Path) -> anyhow::Result<()> {
-        for (_, member) in self.manifest.members() {
-            for name in installed_files(&self.manifest).into_keys().chain([rendered::INSTALL_FILE])
+        for member in self.manifest.machines() {
+            for name in installed_files(&self.manifest, &member.name)
+                .into_keys()
+                .chain([rendered::INSTALL_FILE])
             {
                 let path = dir.join(&member.name).join(name);
                 let bytes =
@@ -124,12 +126,14 @@ impl Machines for SshMachines {
                 let target = named.map_or(address, |(name, _)| name);
                 host.connection = Some(Connection::open(target, self.ssh_config.as_deref())?);
             }
-            let paths: Vec<_> = installed_files(&self.manifest).into_values().collect();
+            let paths: Vec<_> =
+                installed_files(&self.manifest, &member.name).into_values().collect();
             let script = format!("files='{}'\n{}", paths.join(" "), include_str!("inspect.sh"));
             let output = host.connection()?.run(&script).await?;
             let (facts, none) = (Facts::parse(&output), BTreeMap::new());
             let expected = Expected {
                 manifest: &self.manifest,
+                name: &member.name,
                 address,
                 files: self.files.get(&member.name).unwrap_or(&none),
                 binary_digest: &self.binary_digest,

@@ -6,7 +6,7 @@ for unit in tripod-node tripod; do
 done
 systemctl daemon-reload
 cd /var/lib/tripod
-rm -rf ./*.pem ./*.part s3-credentials encryption.keys /etc/tripod/encryption.keys /etc/tripod/encryption.keys.part
+rm -rf ./*.pem ./*.part s3-credentials tiebreaker-password encryption.keys /etc/tripod/encryption.keys /etc/tripod/encryption.keys.part
 # The member could have made "data" a link, so this does not run as root. It may also be a mount point.
 [ ! -e data ] || setpriv --reuid "$(stat -c %u .)" sh -ec '
   cd data
