@@ -118,12 +118,4 @@ impl RemoteClient {
         let response = self.client.call(Retry::Allowed, &request).await?;
         Ok(response.kvs.into_iter().map(|pair| (pair.key, pair.value)).collect())
     }
-
-    /// Returns the value of a key, if it exists.
-    pub(crate) async fn get(&self, key: &str) -> anyhow::Result<Option<String>> {
-        let request = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
-        let read = self.client.call(Retry::Allowed, &request);
-        let kv = read.await?.kvs.into_iter().next();
-        Ok(kv.map(|pair| String::from_utf8_lossy(&pair.value).into_owned()))
-    }
 }

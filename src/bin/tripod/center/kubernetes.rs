@@ -54,13 +54,15 @@ pub(super) fn elements(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
+/// Returns whether a node or a pod is ready.
+pub(super) fn is_ready(object: &Value) -> bool {
+    elements(&object["status"]["conditions"])
+        .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+}
+
 /// Returns the names of the nodes that are ready, or none if the API is unavailable.
 pub(super) async fn ready_nodes(client: &Client) -> Vec<String> {
     let nodes = client.get("/api/v1/nodes").await.unwrap_or_default();
-    let is_ready = |node: &&Value| {
-        elements(&node["status"]["conditions"])
-            .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
-    };
-    let ready = elements(&nodes["items"]).filter(is_ready);
+    let ready = elements(&nodes["items"]).filter(|node| is_ready(node));
     ready.filter_map(|node| Some(node["metadata"]["name"].as_str()?.to_owned())).collect()
 }

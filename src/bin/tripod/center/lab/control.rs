@@ -29,8 +29,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum FaultKind {
-    /// Partition the machines from all others; their members and containers keep running
+    /// Partition the machines from all others, also from the tiebreaker; their members and containers keep running
     Partition,
+    /// Cut only their links to the other members; both sides still reach the tiebreaker
+    CutLink,
     /// Pause the members, nodes and containers (SIGSTOP), leaving their connections open
     Pause,
     /// Cut the power: kill the members, nodes and containers, and drop their packets in flight
@@ -44,7 +46,7 @@ pub(crate) enum FaultKind {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::center) enum Request {
     /// Injects a fault that ends by itself.
-    Drill { center: String, fault: FaultKind, seconds: u64 },
+    Drill { target: String, fault: FaultKind, seconds: u64 },
     /// Injects a fault that lasts until it is healed.
     Fail { target: String, fault: FaultKind },
     /// Clears the faults of a target, or all faults.

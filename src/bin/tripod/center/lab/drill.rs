@@ -1,26 +1,31 @@
-//! `tripod center drill`: fails a center, measures the RTO and RPO seen by clients of the other
-//! centers, and compares them with the plan.
+//! `tripod center drill`: fails a center or a site, measures the RTO and RPO that clients see, and
+//! compares them with the plan.
 
 mod application;
+mod target;
 
 use std::{
-    cell::RefCell,
-    path::PathBuf,
-    rc::Rc,
+    path::{Path, PathBuf},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use anyhow::{Context as _, bail, ensure};
 use futures::future::{OptionFuture, join_all};
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
-use tripod::centers::deploy::{
-    manifest::Manifest,
-    plan::{FailureDomain, Fault, Outcome, Plan},
-    rendered,
+use tokio::time::{Instant, sleep, timeout_at};
+use tripod::{
+    centers::{
+        deploy::{manifest::Manifest, plan::Plan, rendered},
+        protocol::Grant,
+    },
+    deployment::{Coordinator, HttpMembers, Members as _},
 };
+use tripod_proto::etcdserverpb::PutRequest;
 
-use self::application::{Application, ApplicationReport};
+use self::{
+    application::{Application, ApplicationReport},
+    target::Target,
+};
 use super::{
     control::{self, FaultKind, Request},
     members,
@@ -28,7 +33,7 @@ use super::{
 use crate::{
     center::{DEFAULT_DIR, render},
     output,
-    remote::RemoteClient,
+    remote::{RemoteClient, client::Retry},
 };
 
 /// How long clients write before the fault to establish a baseline, and again after it.
@@ -49,8 +54,8 @@ const REPORT_PREFIX: &str = "tripod/drills/";
 /// Arguments of `center drill`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct DrillArgs {
-    /// Center to fail, or to transfer leadership out of
-    center: String,
+    /// Center or site to fail, or to transfer leadership out of; write site/NAME if it is ambiguous
+    target: String,
     /// Fault to inject
     #[arg(long, value_enum, default_value = "partition")]
     fault: FaultKind,
@@ -72,12 +77,13 @@ pub(crate) struct DrillArgs {
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Report {
+    /// The center or site that has failed.
     center: String,
     fault: FaultKind,
     seconds: u64,
     /// Measured RTO: the longest gap between acknowledged writes for a client of another center.
     rto_ms: f64,
-    planned_rto_ms: (f64, f64),
+    planned_rto_ms: Option<(f64, f64)>,
     /// Number of writes acknowledged during the drill.
     written: u64,
     /// Measured RPO: the number of acknowledged writes missing afterward.
@@ -85,116 +91,122 @@ struct Report {
     /// The leader during the fault, and its center.
     leader: Option<(String, String)>,
     planned_leader: String,
-    /// Time from the center's recovery until leadership returned to the preferred center.
+    /// Time from the end of the fault until leadership returned to the preferred center.
     failback_ms: Option<f64>,
+    /// Whether the remote site took over, so that the drill ran a failback.
+    has_taken_over: bool,
     /// Absent unless `up` runs nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
     application: Option<ApplicationReport>,
 }
 
-/// A client that repeatedly writes an increasing counter to its own key.
+/// A client that keeps writing a key of its own. The key's version is its ledger: each write must find
+/// at least the version that the last acknowledged one has left.
 struct Writer {
     client: RemoteClient,
     key: String,
-    /// The last acknowledged counter value.
+    /// Whether its member is spared by the fault.
+    survives: bool,
+    version: i64,
     acknowledged: u64,
-    /// Time of the last acknowledgment.
-    last_ack: Instant,
+    lost: u64,
     longest_gap: Duration,
 }
 
 impl Writer {
+    /// Returns whether the write is acknowledged by `deadline`.
+    async fn write(&mut self, deadline: Instant) -> bool {
+        let put = PutRequest { key: self.key.clone().into(), prev_kv: true, ..Default::default() };
+        let call = self.client.client.call(Retry::Never, &put);
+        let Ok(Ok(response)) = timeout_at(deadline, call).await else {
+            sleep(RETRY_BACKOFF).await;
+            return false;
+        };
+        let found = response.prev_kv.map_or(0, |it| it.version);
+        self.lost += u64::try_from(self.version - found).unwrap_or(0);
+        (self.version, self.acknowledged) = (found + 1, self.acknowledged + 1);
+        true
+    }
+
     async fn run(&mut self, deadline: Instant) {
-        let mut counter = self.acknowledged;
         // The first write establishes the connection and is not measured.
-        let _ = self.client.put(&self.key, "0").await;
-        self.last_ack = Instant::now();
+        self.write(deadline).await;
+        let mut last_ack = Instant::now();
         while Instant::now() < deadline {
-            counter += 1;
-            if self.client.put(&self.key, &counter.to_string()).await.is_ok() {
-                self.acknowledged = counter;
-                self.longest_gap = self.longest_gap.max(self.last_ack.elapsed());
-                self.last_ack = Instant::now();
-            } else {
-                sleep(RETRY_BACKOFF).await;
+            let is_acknowledged = self.write(deadline).await;
+            self.longest_gap = self.longest_gap.max(last_ack.elapsed());
+            if is_acknowledged {
+                last_ack = Instant::now();
             }
         }
-        self.longest_gap = self.longest_gap.max(self.last_ack.elapsed());
     }
 }
 
 /// Runs the drill.
 pub(in crate::center) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
     let written = render::load_manifest(&args.dir)?;
-    let primary = tripod::deployment::Coordinator::open(&args.dir)?.status().await.primary_site;
-    let reversed = written.reversed().filter(|it| Some(it.primary_site()) == primary.as_deref());
-    let manifest = reversed.unwrap_or(written);
-    let serving = wait_for_members(&manifest, args).await?;
-    let outcome = check_drill(&manifest, args, &serving)?;
-    let preferred_leader =
-        Plan::simulate(&manifest, &[]).leader.context("the manifest has voters")?;
-    let preferred_center = preferred_leader.center.as_str();
-    if args.fault == FaultKind::MoveLeader && args.center != preferred_center {
-        bail!(
-            "center {} is not the preferred leader center; transfer leadership from \
-         {preferred_center} instead",
-            args.center
-        );
-    }
+    let coordinator = Coordinator::open(&args.dir)?;
+    let status = coordinator.status().await;
+    ensure!(
+        status.promoted_site.is_none(),
+        "drill rejected because the remote site is promoted; first run 'tripod center failback'"
+    );
+    let primary = status.primary_site.as_deref();
+    let manifest = written.reversed().filter(|it| Some(it.primary_site()) == primary);
+    let manifest = manifest.unwrap_or(written);
+    let target = Target::find(&manifest, &args.target)?;
+    let (serving, is_in_sync) = wait_for_members(&manifest, &args.dir).await?;
+    let expected = target.check(&manifest, args.fault, &serving, is_in_sync)?;
+    let preferred =
+        Plan::simulate(&manifest, &[]).leader.context("the manifest has voters")?.center;
+    let moves_leader = args.fault == FaultKind::MoveLeader;
+    ensure!(
+        !moves_leader || manifest.centers().any(|it| it.name == preferred && target.contains(it)),
+        "{} is not the preferred leader center; transfer leadership from {preferred} instead",
+        target.name
+    );
     // The plan assumes that the leader starts in the preferred center; otherwise the measurement is
     // meaningless.
-    if wait_for_preferred_leader(&manifest, args, preferred_center).await?.is_none() {
+    if restore(&coordinator, &preferred).await?.0.is_none() {
         bail!("the leader is not in the preferred center; see 'tripod center status'");
     }
-    let planned = outcome.leader.as_ref().context("the plan predicts no leader")?;
-    let survivors = manifest.members().filter(|(center, member)| {
-        center.name != args.center && !member.learner && serving.contains(&member.name)
-    });
+    let voters = manifest.members().filter(|(_, it)| !it.learner && serving.contains(&it.name));
+    let voters: Vec<_> = voters.collect();
+    let survivors = manifest
+        .members()
+        .filter(|(center, member)| !target.contains(center) && serving.contains(&member.name));
     let survivors: Vec<_> = survivors.collect();
     let mut application =
         Application::prepare(&manifest, &args.dir, &survivors, &args.services).await?;
     let client = RemoteClient::new(&render::read_client_env(&args.dir)?)?;
-    let started = Instant::now();
-    let fault_duration = Duration::from_secs(args.seconds);
-    let end = started + WARMUP + fault_duration + WARMUP;
+    let (fault_start, fault_duration) =
+        (Instant::now() + WARMUP, Duration::from_secs(args.seconds));
+    let end = fault_start + fault_duration + WARMUP;
     let mut writers = Vec::new();
-    for (_, member) in survivors {
+    // The writes that are most at risk are those that the failing members acknowledge.
+    let writing = voters.iter().filter(|(center, _)| target.contains(center));
+    let has_voter = voters.iter().any(|(center, _)| !target.contains(center));
+    for (center, member) in writing.chain(survivors.iter().filter(|it| !it.1.learner || !has_voter))
+    {
         writers.push(Writer {
             client: client.for_endpoint(&rendered::client_url(&manifest, member))?,
             key: format!("{KEY_PREFIX}{}", member.name),
+            survives: !target.contains(center),
+            version: 0,
             acknowledged: 0,
-            last_ack: started,
+            lost: 0,
             longest_gap: Duration::ZERO,
         });
     }
-    let leader = Rc::new(RefCell::new(None));
     let fault = async {
         sleep(WARMUP).await;
-        if args.fault == FaultKind::MoveLeader {
-            members::move_leader(&manifest, &args.dir, &planned.center).await?;
-            *leader.borrow_mut() = members::find_leader(&manifest, &args.dir).await?;
-            return Ok(());
+        if moves_leader {
+            members::move_leader(&manifest, &args.dir, &expected.leader).await?;
+        } else {
+            inject(args, &target, expected.is_takeover).await?;
         }
-        let request = Request::Drill {
-            center: args.center.clone(),
-            fault: args.fault,
-            seconds: args.seconds,
-        };
-        control::send(&args.dir, &request).await?;
-        if !args.json {
-            output::print_line(&format!(
-                "center {} is unavailable for {} s and will be restored automatically",
-                args.center, args.seconds
-            ));
-        }
-        // Sample the leader after the election but before the center is restored.
-        let sample_at = Instant::now() + fault_duration * 4 / 5;
-        while Instant::now() < sample_at {
-            control::check_running(&args.dir).await?;
-            sleep(POLL_INTERVAL).await;
-        }
-        *leader.borrow_mut() = members::find_leader(&manifest, &args.dir).await?;
-        anyhow::Ok(())
+        let is_spared = |name: &str| survivors.iter().any(|(_, member)| member.name == name);
+        members::find_leader(&manifest, &args.dir, |name| moves_leader || is_spared(name)).await
     };
     let workload = async {
         join_all(writers.iter_mut().map(|writer| writer.run(end))).await;
@@ -206,42 +218,42 @@ pub(in crate::center) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
             None => Ok(()),
         }
     };
-    tokio::try_join!(fault, workload, application_workload)?;
-    let failback = wait_for_preferred_leader(&manifest, args, preferred_center).await?;
-    let mut lost = 0;
-    for writer in &writers {
-        let stored = client.get(&writer.key).await?.and_then(|text| text.parse::<u64>().ok());
-        lost += writer.acknowledged.saturating_sub(stored.unwrap_or(0));
+    let (leader, (), ()) = tokio::try_join!(fault, workload, application_workload)?;
+    let (failback, has_taken_over) = restore(&coordinator, &preferred).await?;
+    let deadline = Instant::now() + FAILBACK_TIMEOUT;
+    for writer in &mut writers {
+        while !writer.write(deadline).await {
+            let key = &writer.key;
+            ensure!(Instant::now() < deadline, "cannot check {key}; see 'tripod center status'");
+        }
     }
-    let rto = writers.iter().map(|writer| writer.longest_gap).max().unwrap_or_default();
+    let rto = writers.iter().filter(|it| it.survives).map(|it| it.longest_gap).max();
     let planned_application_rto_ms =
-        if args.fault == FaultKind::MoveLeader { (0.0, 0.0) } else { application::PLANNED_RTO_MS };
-    let fault_start = (started + WARMUP).into_std();
+        if moves_leader { (0.0, 0.0) } else { application::PLANNED_RTO_MS };
     let application = application.as_ref().map(|application| {
-        application.report(fault_start, fault_duration, planned_application_rto_ms)
+        application.report(fault_start.into_std(), fault_duration, planned_application_rto_ms)
     });
     let report = Report {
         application: OptionFuture::from(application).await.transpose()?,
-        center: args.center.clone(),
+        center: target.name.clone(),
         fault: args.fault,
         seconds: args.seconds,
-        rto_ms: rto.as_secs_f64() * 1e3,
-        planned_rto_ms: if args.fault == FaultKind::MoveLeader {
-            Plan::leader_transfer_ms(&manifest)
-        } else {
-            outcome.rto_ms.unwrap_or_default()
-        },
+        rto_ms: rto.unwrap_or_default().as_secs_f64() * 1e3,
+        planned_rto_ms: moves_leader
+            .then(|| Plan::leader_transfer_ms(&manifest))
+            .or(expected.rto_ms),
         written: writers.iter().map(|writer| writer.acknowledged).sum(),
-        lost,
-        leader: leader.take(),
-        planned_leader: planned.center.clone(),
-        failback_ms: failback.map(|failback| failback.as_secs_f64() * 1e3),
+        lost: writers.iter().map(|writer| writer.lost).sum(),
+        leader,
+        planned_leader: expected.leader,
+        failback_ms: failback.map(|failback| (failback + WARMUP).as_secs_f64() * 1e3),
+        has_taken_over,
     };
     let text = serde_json::to_string(&report)?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
     client.put(&format!("{REPORT_PREFIX}{now}"), &text).await?;
     output::print_line(&if args.json { text } else { report.table() });
-    let lost = lost + report.application.as_ref().map_or(0, |application| application.lost);
+    let lost = report.lost + report.application.as_ref().map_or(0, |application| application.lost);
     ensure!(
         lost == 0,
         "{lost} acknowledged writes were lost; please report this bug and include the \
@@ -250,76 +262,72 @@ pub(in crate::center) async fn run(args: &DrillArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the members that have a leader. Healthy members briefly have none during a leadership
-/// transfer, so this waits up to [`ELECTION_GRACE`] for all of them.
-async fn wait_for_members(manifest: &Manifest, args: &DrillArgs) -> anyhow::Result<Vec<String>> {
-    let started = Instant::now();
+/// Has `up` inject the fault. Returns after the failover, but before the machines are restored.
+async fn inject(args: &DrillArgs, target: &Target, is_takeover: bool) -> anyhow::Result<()> {
+    let (Target { scope, name }, DrillArgs { fault, seconds, .. }) = (target, args);
+    let request =
+        Request::Drill { target: format!("{scope}/{name}"), fault: *fault, seconds: *seconds };
+    control::send(&args.dir, &request).await?;
+    if !args.json {
+        output::print_line(&format!(
+            "{scope} {name} is unavailable for {seconds} s and will be restored automatically"
+        ));
+        if is_takeover {
+            output::print_line(
+                "if you interrupt the drill, run 'tripod center failback' after that",
+            );
+        }
+    }
+    let sample_at = Instant::now() + Duration::from_secs(*seconds) * 4 / 5;
+    while Instant::now() < sample_at {
+        control::check_running(&args.dir).await?;
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Returns the members that have a leader, and whether the tiebreaker shows both sites in sync. Neither
+/// holds for a moment after a start or a leadership transfer, so this waits up to [`ELECTION_GRACE`].
+async fn wait_for_members(manifest: &Manifest, dir: &Path) -> anyhow::Result<(Vec<String>, bool)> {
+    let (started, access) = (Instant::now(), HttpMembers::rendered(manifest, dir)?);
+    let members = rendered::center_members(manifest);
     loop {
-        let serving = members::serving_members(manifest, &args.dir).await?;
-        if serving.len() == manifest.members().count() || started.elapsed() >= ELECTION_GRACE {
-            return Ok(serving);
+        let reports = join_all(members.iter().map(|it| access.report(it, members::STATUS_TIMEOUT)));
+        let reports = reports.await.into_iter().flatten().filter(|it| it.leader().is_some());
+        let (serving, tiebreakers): (Vec<_>, Vec<_>) =
+            reports.map(|it| (it.name, it.tiebreaker)).unzip();
+        let mut tiebreakers = tiebreakers.into_iter().flatten();
+        let is_in_sync = tiebreakers.all(|it| it.grant == Some(Grant::InSync));
+        if serving.len() == members.len() && is_in_sync || started.elapsed() >= ELECTION_GRACE {
+            return Ok((serving, is_in_sync));
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Returns the planned outcome of the drill, or an error if it would stop all writes.
-fn check_drill(
-    manifest: &Manifest,
-    args: &DrillArgs,
-    serving: &[String],
-) -> anyhow::Result<Outcome> {
-    let names: Vec<&str> = manifest.centers().map(|center| center.name.as_str()).collect();
-    if !names.contains(&args.center.as_str()) {
-        bail!("unknown center {}; expected one of: {}", args.center, names.join(", "));
-    }
-    let missing = manifest.members().filter(|(_, member)| !serving.contains(&member.name));
-    let missing: Vec<String> = missing.map(|(_, member)| member.name.clone()).collect();
-    let mut faults: Vec<Fault> =
-        missing.iter().map(|name| Fault::Lost(FailureDomain::Member(name.clone()))).collect();
-    faults.push(Fault::Lost(FailureDomain::Center(args.center.clone())));
-    let outcome = Plan::simulate(manifest, &faults);
-    if outcome.leader.is_none() {
-        let reason = if missing.is_empty() {
-            "the other centers have no quorum; add voters to them in the manifest".to_owned()
-        } else {
-            format!("members already down: {}; restore them first", missing.join(", "))
-        };
-        bail!(
-            "drill rejected because losing center {} would stop all writes: {reason}",
-            args.center
-        );
-    }
-    let can_confirm = manifest.has_remote_quorum_without(|center, member| {
-        center.name == args.center || !serving.contains(&member.name)
-    });
-    if manifest.requires_remote_quorum() && !can_confirm && args.fault != FaultKind::MoveLeader {
-        bail!(
-            "drill rejected: without center {}, no other site could confirm writes as \
-             required by 'durability: site'; set 'when-site-lost: fall-back' to let writes \
-             continue",
-            args.center
-        );
-    }
-    Ok(outcome)
-}
-
-/// Waits until the leader is in the preferred center. Returns the elapsed time, or `None` on
-/// timeout.
-async fn wait_for_preferred_leader(
-    manifest: &Manifest,
-    args: &DrillArgs,
-    preferred_center: &str,
-) -> anyhow::Result<Option<Duration>> {
-    let started = Instant::now();
+/// Waits until the leader is in the `preferred` center, and fails back if the remote site has taken
+/// over. Returns the elapsed time, or `None` on timeout, and whether it has failed back.
+async fn restore(
+    coordinator: &Coordinator,
+    preferred: &str,
+) -> anyhow::Result<(Option<Duration>, bool)> {
+    let (started, mut has_failed_back) = (Instant::now(), false);
+    let advice =
+        "the machines are restored, but the drill cannot fail back; run 'tripod center failback'";
     while started.elapsed() < FAILBACK_TIMEOUT {
-        let leader = members::find_leader(manifest, &args.dir).await?;
-        if leader.is_some_and(|(_, center)| center == preferred_center) {
-            return Ok(Some(started.elapsed() + WARMUP));
+        let status = coordinator.status().await;
+        let mut members = coordinator.manifest().members();
+        let leader = members.find(|(_, member)| status.leader.as_ref() == Some(&member.name));
+        if status.promoted_site.is_some() {
+            let plan = coordinator.plan_failback(&[]).await.context(advice)?;
+            Box::pin(plan.run()).await.context(advice)?;
+            has_failed_back = true;
+        } else if leader.is_some_and(|(center, _)| center.name == preferred) {
+            return Ok((Some(started.elapsed()), has_failed_back));
         }
         sleep(POLL_INTERVAL).await;
     }
-    Ok(None)
+    Ok((None, has_failed_back))
 }
 
 impl Report {
@@ -340,7 +348,11 @@ impl Report {
         };
         let lost_of = |lost: u64, written: u64| format!("{lost} of {written}");
         let mut rows = vec![
-            row("store RTO (write downtime)", range(self.planned_rto_ms), seconds(self.rto_ms)),
+            row(
+                "store RTO (write downtime)",
+                self.planned_rto_ms.map_or("unknown".to_owned(), range),
+                seconds(self.rto_ms),
+            ),
             row(
                 "store RPO (acknowledged writes lost)",
                 "0".into(),
@@ -357,54 +369,22 @@ impl Report {
                 let name = format!("application RTO ({})", service.name);
                 rows.push(row(&name, range(application.planned_rto_ms), measured));
             }
+            if application.pods_lost > 0 {
+                let measured = application
+                    .pods_replaced_ms
+                    .map_or("longer than the fault; raise --seconds".to_owned(), seconds);
+                rows.push(row(
+                    &format!("lost pods are replaced ({})", application.pods_lost),
+                    "automatic".into(),
+                    measured,
+                ));
+            }
             let measured = lost_of(application.lost, application.written);
             rows.push(row("application RPO (object updates lost)", "0".into(), measured));
         }
         rows.push(row("leader center during fault", self.planned_leader.clone(), leader));
-        rows.push(row("leader returns to preferred center", "automatic".into(), failback));
+        let means = if self.has_taken_over { "by a failback" } else { "automatic" };
+        rows.push(row("leader returns to preferred center", means.into(), failback));
         output::table(&["", "planned", "measured"], &rows)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn rejects_drill_that_would_stop_writes() {
-        const CITY: &str = include_str!("../../../../../examples/three-center/city.yaml");
-        let check = |extra_yaml: &str, center: &str, fault, missing: &[&str]| {
-            let manifest = Manifest::parse(&(CITY.to_owned() + extra_yaml)).unwrap();
-            let serving = manifest.members().map(|(_, member)| member.name.clone());
-            let serving: Vec<_> =
-                serving.filter(|name| !missing.contains(&name.as_str())).collect();
-            let center = center.to_owned();
-            let args = DrillArgs {
-                center,
-                fault,
-                seconds: 30,
-                services: Vec::new(),
-                dir: PathBuf::new(),
-                json: false,
-            };
-            check_drill(&manifest, &args, &serving).map(drop).map_err(|error| error.to_string())
-        };
-        assert_eq!(check("", "remote", FaultKind::Partition, &[]), Ok(()));
-        let error = check("", "production", FaultKind::Partition, &["d1"]).unwrap_err();
-        assert!(error.contains("members already down: d1"), "{error}");
-        let site = "\ndurability: site\n";
-        let error = check(site, "remote", FaultKind::Kill, &[]).unwrap_err();
-        assert!(error.contains("no other site could confirm writes"), "{error}");
-        assert_eq!(check(site, "production", FaultKind::Kill, &[]), Ok(()));
-        assert!(check(site, "production", FaultKind::Kill, &["r2", "r3"]).is_err());
-        assert_eq!(
-            check(
-                &(site.to_owned() + "when-site-lost: fall-back\n"),
-                "remote",
-                FaultKind::Partition,
-                &[]
-            ),
-            Ok(())
-        );
     }
 }

@@ -1,7 +1,7 @@
 //! The faults that `tripod center up` has injected, and the resulting state of each machine.
 //!
 //! Pure: the caller supplies the time and applies the states. Machines are identified by their
-//! position in the manifest.
+//! position in the manifest, and the tiebreaker comes last.
 
 use std::{
     collections::BTreeSet,
@@ -17,18 +17,19 @@ const FAULT_SECONDS_MAX: u64 = 3_600;
 /// Maximum number of simultaneous faults: one per bit of [`MachineState::partition`].
 const FAULTS_MAX: usize = 64;
 /// The kinds of targets, from the largest to the smallest.
-const SCOPES: [&str; 3] = ["site", "center", "member"];
+const SCOPES: [&str; 4] = ["site", "center", "member", "machine"];
 
 /// The combined effect of all faults on one machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct MachineState {
     pub(super) is_off: bool,
     pub(super) is_paused: bool,
-    /// Machines reach each other only if this value is equal.
+    /// Machines reach each other only if this value is equal, apart from the bits that either one spans.
     pub(super) partition: u64,
+    pub(super) spans: u64,
 }
 
-/// A site, center or member.
+/// A site, a center, a member, or the tiebreaker's machine.
 #[derive(Debug)]
 struct Target {
     /// For example, `site shanghai`.
@@ -48,23 +49,25 @@ struct Fault {
 #[derive(Debug)]
 pub(super) struct Faults {
     /// The names of each machine, in the order of [`SCOPES`].
-    names: Vec<[String; 3]>,
+    names: Vec<[Option<String>; 4]>,
     active: Vec<Fault>,
 }
 
 impl Faults {
     pub(super) fn new(manifest: &Manifest) -> Self {
-        let names = manifest
-            .members()
-            .map(|(center, member)| [&center.site, &center.name, &member.name].map(String::clone));
+        let members = manifest.members().map(|(center, member)| {
+            [Some(&center.site), Some(&center.name), Some(&member.name), None]
+        });
+        let tiebreaker = manifest.tiebreaker_machine().map(|it| [None, None, None, Some(&it.name)]);
+        let names = members.chain(tiebreaker).map(|names| names.map(Option::<&String>::cloned));
         Self { names: names.collect(), active: Vec::new() }
     }
 
     /// Injects or clears faults. A rejected request changes nothing.
     pub(super) fn handle(&mut self, request: &Request, now: Instant) -> Response {
         match request {
-            Request::Drill { center, fault, seconds } => {
-                let target = self.resolve(&format!("center/{center}"))?;
+            Request::Drill { target, fault, seconds } => {
+                let target = self.resolve(target)?;
                 if let Some(Fault { target, .. }) = self.active.first() {
                     return Err(format!(
                         "{} already has an active fault; wait until it is restored, or run 'tripod \
@@ -100,9 +103,14 @@ impl Faults {
     pub(super) fn state(&self, machine: usize) -> MachineState {
         let mut state = MachineState::default();
         let faults = self.active.iter().enumerate();
-        for (bit, fault) in faults.filter(|(_, fault)| fault.target.machines.contains(&machine)) {
+        let [.., tiebreaker] = &self.names[machine];
+        for (bit, fault) in faults {
             match fault.kind {
-                FaultKind::Partition => state.partition |= 1 << bit,
+                _ if !fault.target.machines.contains(&machine) => {
+                    let spans = fault.kind == FaultKind::CutLink && tiebreaker.is_some();
+                    state.spans |= u64::from(spans) << bit;
+                }
+                FaultKind::Partition | FaultKind::CutLink => state.partition |= 1 << bit,
                 FaultKind::Pause => state.is_paused = true,
                 FaultKind::Kill => state.is_off = true,
                 FaultKind::MoveLeader => {}
@@ -148,14 +156,15 @@ impl Faults {
         let (scope, name) = text.split_once('/').map_or((None, text), |(a, b)| (Some(a), b));
         let scopes = (0..SCOPES.len()).filter(|at| scope.is_none_or(|scope| scope == SCOPES[*at]));
         let mut found = scopes.filter_map(|at| {
-            let machines = (0..self.names.len()).filter(|machine| self.names[*machine][at] == name);
+            let machines = (0..self.names.len())
+                .filter(|machine| self.names[*machine][at].as_deref() == Some(name));
             let target =
                 Target { label: format!("{} {name}", SCOPES[at]), machines: machines.collect() };
             (!target.machines.is_empty()).then_some(target)
         });
         let Some(first) = found.next() else {
             let known = (0..SCOPES.len()).flat_map(|at| self.names.iter().map(move |all| &all[at]));
-            let mut known: Vec<&str> = known.map(String::as_str).collect();
+            let mut known: Vec<&str> = known.flatten().map(String::as_str).collect();
             known.dedup();
             let known = known.join(", ");
             return Err(format!("unknown site, center or member {text}; expected one of: {known}"));
@@ -198,9 +207,21 @@ mod tests {
     }
 
     #[test]
+    fn tiebreaker_spans_a_cut_link_but_no_partition() {
+        let mut faults = Faults::new(&Manifest::parse(CITY).unwrap());
+        fail(&mut faults, "beijing", FaultKind::CutLink).unwrap();
+        fail(&mut faults, "shanghai", FaultKind::Partition).unwrap();
+        fail(&mut faults, "tiebreaker", FaultKind::Pause).unwrap();
+        let states = [0, 4, 7].map(|machine| faults.state(machine));
+        assert_eq!(states.map(|it| (it.partition, it.spans)), [(2, 0), (1, 0), (0, 1)]);
+        assert_eq!(states.map(|it| it.is_paused), [false, false, true]);
+    }
+
+    #[test]
     fn drill_is_exclusive_and_ends_by_itself() {
         let (mut faults, now) = (Faults::new(&Manifest::parse(CITY).unwrap()), Instant::now());
-        let drill = Request::Drill { center: "remote".into(), fault: FaultKind::Pause, seconds: 5 };
+        let drill =
+            Request::Drill { target: "center/remote".into(), fault: FaultKind::Pause, seconds: 5 };
         faults.handle(&drill, now).unwrap();
         assert!(faults.handle(&drill, now).unwrap_err().contains("already has an active fault"));
         assert!(faults.expire(now).is_empty() && faults.state(4).is_paused);

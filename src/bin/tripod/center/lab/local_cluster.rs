@@ -3,7 +3,7 @@
 //! The output of `render` is used unmodified: each member runs in its own directory with the same
 //! configuration, certificates and command line as in production. Members that exit are restarted
 //! after a delay, as their systemd units would be. With `kubernetes: true`, each machine also runs a
-//! node.
+//! node. The tiebreaker runs like a member without one.
 
 use std::{
     fs::{File, OpenOptions},
@@ -115,8 +115,9 @@ fn absolute(path: &Path) -> anyhow::Result<PathBuf> {
 /// Prints startup progress, then usage hints once all members and nodes are ready.
 async fn report_startup(manifest: &Manifest, dir: &Path) -> anyhow::Result<()> {
     let count = manifest.members().count();
+    let tiebreaker = manifest.tiebreaker_machine().map_or("", |_| " and the tiebreaker");
     output::print_line(&format!(
-        "starting {count} members in separate network namespaces, with data in {}",
+        "starting {count} members{tiebreaker} in separate network namespaces, with data in {}",
         dir.display()
     ));
     let progress = Progress { manifest, dir, started: Instant::now() };
@@ -202,19 +203,21 @@ struct LocalCluster {
 
 impl LocalCluster {
     fn new(manifest: &Manifest, dir: &Path, wan: Wan, images: &[PathBuf]) -> anyhow::Result<Self> {
-        let machine = |(center, member): (&Center, &Member)| Machine {
+        let machine = |(center, member): (Option<&Center>, &Member)| Machine {
             name: member.name.clone(),
             dir: dir.join(&member.name),
             namespace: wan::namespace(&manifest.cluster.value, &member.name),
             child: None,
-            node: manifest.kubernetes.then(|| {
+            node: center.filter(|_| manifest.kubernetes).map(|center| {
                 let arguments = rendered::node_arguments(center, member);
                 LocalNode::new(dir.join(&member.name), arguments, images)
             }),
             restart_at: Instant::now(),
             state: MachineState::default(),
         };
-        let machines = manifest.members().map(machine).collect();
+        let members = manifest.members().map(|(center, member)| (Some(center), member));
+        let tiebreaker = manifest.tiebreaker_machine().map(|it| (None, it));
+        let machines = members.chain(tiebreaker).map(machine).collect();
         let binary = std::env::current_exe().context("failed to locate the current executable")?;
         Ok(Self { binary, wan, machines, faults: Faults::new(manifest) })
     }
@@ -262,7 +265,7 @@ impl LocalCluster {
         // Disconnect all machines first, so that none of them sees another one's connections close.
         for index in 0..self.machines.len() {
             let state = self.faults.state(index);
-            self.wan.set_partition(index, state.partition);
+            self.wan.set_partition(index, state.partition, state.spans);
             if state.is_off {
                 self.wan.power_off(index);
             }

@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// A member that does not respond within this time is reported as unreachable.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the members that serve clients, each with its report, in the order of the manifest.
 async fn query(
@@ -42,12 +42,14 @@ pub(super) async fn serving_members(
     Ok(members.filter_map(|(member, report)| report.leader().map(|_| member.name)).collect())
 }
 
-/// Returns the names of the leader and its center.
+/// Returns the names of the leader and its center, if it is a candidate.
 pub(super) async fn find_leader(
     manifest: &Manifest,
     dir: &Path,
+    is_candidate: impl Fn(&str) -> bool,
 ) -> anyhow::Result<Option<(String, String)>> {
-    let members = query(manifest, dir).await?;
+    let mut members = query(manifest, dir).await?;
+    members.retain(|(member, _)| is_candidate(&member.name));
     Ok(newest_leader(&members).map(|leader| (leader.name.clone(), leader.center.clone())))
 }
 

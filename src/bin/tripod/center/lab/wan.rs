@@ -5,7 +5,7 @@
 //! reads from all devices, holds each packet for half the round-trip time and forwards it. Members
 //! therefore run unmodified with the addresses and latencies in the manifest, and any set of
 //! machines can be disconnected transparently. The host is attached as an extra port in the
-//! preferred center.
+//! preferred center. The tiebreaker is a center of its own, as far from each other one as two sites are.
 //!
 //! Within a subnet, frames are switched by MAC address, so a machine can be the next hop for other
 //! addresses. The router forwards only between the machines' own addresses, like a WAN that has no
@@ -33,7 +33,10 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use ipnet::Ipv4Subnets;
-use tripod::{centers::deploy::manifest::Manifest, config::PoolRange};
+use tripod::{
+    centers::deploy::manifest::{Center, Manifest},
+    config::PoolRange,
+};
 use tun_rs::{DeviceBuilder, Layer, SyncDevice};
 
 /// MTU without nodes. Large, because each packet crosses between kernel and user space twice.
@@ -79,8 +82,9 @@ struct Topology {
 /// A device attached to the network.
 struct Port {
     device: SyncDevice,
-    /// Machines reach each other only if this value is equal.
+    /// Machines reach each other only if this value is equal, apart from the bits that either one spans.
     partition: AtomicU64,
+    spans: AtomicU64,
     is_powered: AtomicBool,
 }
 
@@ -159,7 +163,7 @@ impl Wan {
         ip(&[], &host_setup)?;
         let (links, queues) = create_links(manifest);
         let names =
-            manifest.members().map(|(_, member)| namespace(&manifest.cluster.value, &member.name));
+            manifest.machines().map(|member| namespace(&manifest.cluster.value, &member.name));
         let shared = Arc::new(Shared { topology, ports, links });
         let wan = Self { shared, namespaces: Namespaces(names.collect()) };
         (0..wan.namespaces.0.len()).try_for_each(|machine| wan.create_namespace(machine))?;
@@ -179,8 +183,9 @@ impl Wan {
     }
 
     /// Moves a machine to a partition. It then reaches only the machines of the same partition, and
-    /// the host. All machines start in partition 0.
-    pub(super) fn set_partition(&self, machine: usize, partition: u64) {
+    /// the host. The bits in `spans` separate it from none. All machines start in partition 0.
+    pub(super) fn set_partition(&self, machine: usize, partition: u64, spans: u64) {
+        self.shared.ports[machine].spans.store(spans, Ordering::Relaxed);
         self.shared.ports[machine].partition.store(partition, Ordering::Relaxed);
     }
 
@@ -226,8 +231,10 @@ fn detached_name(machine: usize) -> String {
 /// Returns the links between all centers, and the receiving end of each distinct queue.
 fn create_links(manifest: &Manifest) -> (Links, Vec<Receiver<Packet>>) {
     let (mut queues, mut receivers) = (BTreeMap::new(), Vec::new());
-    let mut link = |a, b| {
-        let one_way = Duration::from_secs_f64(manifest.round_trip_ms(a, b) / 2_000.0);
+    let mut link = |a: Option<_>, b| {
+        let far_ms = manifest.round_trips().between_sites;
+        let round_trip_ms = a.zip(b).map_or(far_ms, |(a, b)| manifest.round_trip_ms(a, b));
+        let one_way = Duration::from_secs_f64(round_trip_ms / 2_000.0);
         let queue = queues.entry(one_way).or_insert_with(|| {
             let (queue, receiver) = sync_channel(QUEUE_PACKETS_MAX);
             receivers.push(receiver);
@@ -235,20 +242,22 @@ fn create_links(manifest: &Manifest) -> (Links, Vec<Receiver<Packet>>) {
         });
         (one_way, queue.clone())
     };
-    let links = manifest.centers().map(|a| manifest.centers().map(|b| link(a, b)).collect());
+    let places = || manifest.centers().map(Some).chain(manifest.tiebreaker_machine().map(|_| None));
+    let links = places().map(|a| places().map(|b| link(a, b)).collect());
     (links.collect(), receivers)
 }
 
 impl Topology {
     fn new(manifest: &Manifest) -> anyhow::Result<Self> {
         let mut locations = Vec::new();
-        for (index, center) in manifest.centers().enumerate() {
-            for member in &center.members {
-                let IpAddr::V4(address) = member.value.address else {
-                    bail!("member {}: 'up' supports only IPv4 addresses", member.value.name);
-                };
-                locations.push(Location { address, center: index });
-            }
+        for machine in manifest.machines() {
+            let IpAddr::V4(address) = machine.address else {
+                bail!("{}: 'up' supports only IPv4 addresses", machine.name);
+            };
+            let is_elsewhere =
+                |center: &&Center| center.members.iter().all(|it| it.value.name != machine.name);
+            let center = manifest.centers().take_while(is_elsewhere).count();
+            locations.push(Location { address, center });
         }
         let preferred = manifest.preference().first().copied().unwrap_or_default();
         let center = manifest.centers().position(|center| center.name == preferred).unwrap_or(0);
@@ -371,7 +380,8 @@ impl Port {
         let device = device.with_context(|| {
             format!("failed to create network device {name}; 'up' requires root and /dev/net/tun")
         })?;
-        Ok(Self { device, partition: AtomicU64::new(0), is_powered: AtomicBool::new(true) })
+        let (partition, spans) = Default::default();
+        Ok(Self { device, partition, spans, is_powered: AtomicBool::new(true) })
     }
 }
 
@@ -435,10 +445,10 @@ impl Shared {
     /// Returns whether traffic between two ports passes. The host is never partitioned.
     fn is_connected(&self, from: usize, to: usize) -> bool {
         let partition = |port: usize| self.ports[port].partition.load(Ordering::Relaxed);
+        let spans = |port: usize| self.ports[port].spans.load(Ordering::Relaxed);
+        let separating = (partition(from) ^ partition(to)) & !(spans(from) | spans(to));
         let involves_host = [from, to].contains(&self.topology.host());
-        self.is_powered(from)
-            && self.is_powered(to)
-            && (involves_host || partition(from) == partition(to))
+        self.is_powered(from) && self.is_powered(to) && (involves_host || separating == 0)
     }
 }
 

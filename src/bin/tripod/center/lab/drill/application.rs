@@ -1,5 +1,5 @@
-//! The application's side of a drill: calls its Services from each surviving center, and updates a
-//! Kubernetes object to check that none of its acknowledged changes is lost.
+//! The application's side of a drill: calls its Services from each surviving center, watches its
+//! pods, and updates a Kubernetes object to check that none of its acknowledged changes is lost.
 //!
 //! The calls originate in the network namespace of a node, so this needs `tripod center up`.
 
@@ -39,6 +39,9 @@ const RECOVERY_WINDOW: Duration = Duration::from_secs(3);
 const API_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of Services in a drill. Each needs a thread per center.
 const SERVICES_MAX: usize = 16;
+/// Pause between lists of all pods.
+const PODS_INTERVAL: Duration = Duration::from_millis(500);
+const PODS: &str = "/api/v1/pods";
 /// The collection and name of the object that holds the counter.
 const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
 const COUNTER: &str = "tripod-drill";
@@ -62,6 +65,10 @@ type Call = (Instant, bool);
 pub(super) struct ApplicationReport {
     pub(super) services: Vec<ServiceReport>,
     pub(super) planned_rto_ms: (f64, f64),
+    /// Number of ready pods of ReplicaSets on the failed nodes.
+    pub(super) pods_lost: usize,
+    /// The time from the fault until as many are ready elsewhere, or `None` if that outlasts it.
+    pub(super) pods_replaced_ms: Option<f64>,
     /// Number of acknowledged updates of a Kubernetes object.
     pub(super) written: u64,
     /// Measured RPO: the number of those updates that are missing afterward.
@@ -90,6 +97,11 @@ pub(super) struct Application {
     calls: Vec<Vec<Call>>,
     /// The last acknowledged counter value.
     acknowledged: u64,
+    surviving_nodes: Vec<String>,
+    /// How many replicas were ready before the fault: in all, and on the other nodes.
+    replicas: (usize, usize),
+    /// When all were ready on the surviving nodes.
+    replaced_at: Option<Instant>,
 }
 
 impl Application {
@@ -130,7 +142,19 @@ impl Application {
             }
         })
         .await?;
-        Ok(Some(Self { client, services, namespaces, calls: Vec::new(), acknowledged: 0 }))
+        let surviving_nodes: Vec<_> = survivors.iter().map(|(_, it)| it.name.clone()).collect();
+        let replicas = count_replicas(&retry(|| client.get(PODS)).await?, &surviving_nodes);
+        let (calls, acknowledged, replaced_at) = Default::default();
+        Ok(Some(Self {
+            client,
+            services,
+            namespaces,
+            calls,
+            acknowledged,
+            surviving_nodes,
+            replicas,
+            replaced_at,
+        }))
     }
 
     /// Calls the Services and updates the object until `deadline`.
@@ -147,7 +171,19 @@ impl Application {
                 sleep(CALL_INTERVAL).await;
             }
         });
-        let (calls, _) = tokio::join!(calls, updates);
+        let replaced = timeout_at(deadline.into(), async {
+            loop {
+                let pods = timeout(CALL_TIMEOUT, self.client.get(PODS)).await;
+                let pods = pods.ok().and_then(Result::ok).unwrap_or_default();
+                let (all, lost) = count_replicas(&pods, &self.surviving_nodes);
+                if all - lost >= self.replicas.0 {
+                    return Instant::now();
+                }
+                sleep(PODS_INTERVAL).await;
+            }
+        });
+        let (calls, _, replaced_at) = tokio::join!(calls, updates, replaced);
+        self.replaced_at = replaced_at.ok();
         self.calls = calls?.iter().map(|by_center| by_center.concat()).collect();
         Ok(())
     }
@@ -168,10 +204,23 @@ impl Application {
                 .map(|(service, calls)| evaluate(&service.name, calls, start, duration))
                 .collect(),
             planned_rto_ms,
+            pods_lost: self.replicas.1,
+            pods_replaced_ms: (self.replaced_at)
+                .map(|at| at.saturating_duration_since(start).as_secs_f64() * 1e3),
             written: self.acknowledged,
             lost: self.acknowledged.saturating_sub(stored.unwrap_or(0)),
         })
     }
+}
+
+/// Returns how many pods of ReplicaSets are ready, and how many of those are not on `surviving_nodes`.
+fn count_replicas(pods: &Value, surviving_nodes: &[String]) -> (usize, usize) {
+    let replicas = kubernetes::elements(&pods["items"]).filter(|pod| {
+        pod["metadata"]["ownerReferences"][0]["kind"] == "ReplicaSet" && kubernetes::is_ready(pod)
+    });
+    let replicas: Vec<_> = replicas.map(|pod| &pod["spec"]["nodeName"]).collect();
+    let lost = replicas.iter().filter(|node| surviving_nodes.iter().all(|it| **node != it));
+    (replicas.len(), lost.count())
 }
 
 async fn set_counter(client: &Client, counter: u64) -> Result<Value, ApiError> {
