@@ -253,8 +253,8 @@ fn wait_for_preferred_leader(cluster: &CenterCluster) -> Result<()> {
     })
 }
 
-/// Loses the primary site permanently. The remote center must report its replication lag, and its
-/// snapshot must bootstrap a new cluster.
+/// Loses the primary site and the tiebreaker. The remote center must report its replication lag, and
+/// its snapshot must bootstrap a new cluster.
 fn check_restore_from_remote_center(cluster: &CenterCluster) -> Result<()> {
     cluster.run_ok("ctl put last words")?;
     // A snapshot holds only applied entries.
@@ -264,7 +264,7 @@ fn check_restore_from_remote_center(cluster: &CenterCluster) -> Result<()> {
         ensure!(value.contains("words"), "{value}");
         Ok(())
     })?;
-    signal(&["p1", "p2", "d1", "d2"], Signal::STOP)?;
+    signal(&["tiebreaker", "p1", "p2", "d1", "d2"], Signal::STOP)?;
     eventually_blocking("status reports the lost site", TIMEOUT, || {
         let output = cluster.tripod("center status")?;
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -437,7 +437,7 @@ fn survives_center_loss_and_restores_preferred_leader() -> Result<()> {
     wait_for_preferred_leader(&cluster)?;
     let unknown = cluster.run_err("center drill moon")?;
     ensure!(
-        unknown.contains("unknown center moon; expected one of: production, recovery, remote"),
+        unknown.contains("unknown center or site moon; expected one of: production, recovery, "),
         "{unknown}"
     );
 
@@ -458,6 +458,36 @@ fn survives_center_loss_and_restores_preferred_leader() -> Result<()> {
         "{stderr}"
     );
     Ok(())
+}
+
+#[test]
+fn drill_of_either_site_loses_nothing_and_restores_the_layout() -> Result<()> {
+    let _serial = SERIAL.lock();
+    if !namespaces::enter()? {
+        return Ok(());
+    }
+    let dir = tempfile::tempdir()?;
+    let mut cluster = CenterCluster::start(dir.path(), example())?;
+    for (drill, is_takeover) in
+        [("beijing --fault cut-link --seconds 12", false), ("shanghai --seconds 25", true)]
+    {
+        wait_for_preferred_leader(&cluster)?;
+        let report = cluster.run_ok(&format!("center drill {drill} --json"))?;
+        let report: Value = serde_json::from_str(report.trim())?;
+        let rto_ms = report["rtoMs"].as_f64().context("no RTO")?;
+        ensure!(Some(rto_ms / 1e3) < report["seconds"].as_f64(), "no failover: {report}");
+        ensure!(report["hasTakenOver"] == is_takeover && report["lost"] == 0, "{report}");
+        ensure!(report["leader"][1] == report["plannedLeader"], "{report}");
+        eprintln!("drill {drill}: no writes for {rto_ms:.0} ms");
+    }
+    wait_for_preferred_leader(&cluster)?;
+    cluster.run_ok("center fail tiebreaker")?;
+    eventually_blocking("an alarm", TIMEOUT, || {
+        ensure!(cluster.run_ok("ctl alarm list")?.contains("TIEBREAKER"), "there is none");
+        Ok(())
+    })?;
+    ensure!(cluster.run_err("center drill beijing")?.contains("would stop all writes"));
+    cluster.stop()
 }
 
 #[test]

@@ -55,7 +55,7 @@ fn walk_through(guide: &Guide) -> Result<()> {
     drill(guide)?;
     with_writer(guide, |wait_for_write| {
         wait_for_write()?;
-        lose_site_and_promote(guide)?;
+        lose_site(guide)?;
         wait_for_write()?;
         return_and_fail_back(guide)?;
         wait_for_write()
@@ -202,6 +202,7 @@ fn drill(guide: &Guide) -> Result<()> {
     // Calls to the production center's pods fail until they are removed from the Service.
     let (calls, failed) = (service["calls"].as_u64(), service["failed"].as_u64());
     ensure!(Some(0) < failed && failed < calls, "{report}");
+    ensure!(application["podsLost"] != 0, "{report}");
     Ok(())
 }
 
@@ -276,11 +277,13 @@ fn with_writer(
 
 /// Partitions the primary site, which keeps its quorum and its containers. One of its machines also
 /// loses power, so that its agent later boots next to a fenced member.
-fn lose_site_and_promote(guide: &Guide) -> Result<()> {
+fn lose_site(guide: &Guide) -> Result<()> {
     let before = wait_for_pods(guide, "remote")?;
     let containers = running_containers()?;
+    eventually_blocking("a healthy cluster", TIMEOUT, || guide.sh("tripod center status"))?;
+    let started = Instant::now();
     guide.run("tripod center fail shanghai")?;
-    // Cut the operator off too. Otherwise, `promote` itself would fence the primary site.
+    // Cut the operator off too, as a real partition would.
     guide.sh("for net in 1 2; do ip rule add to 10.81.$net.0/24 unreachable; done")?;
     let rebooted =
         before.iter().find(|pod| pod.node.starts_with('d')).context("no pod in recovery")?;
@@ -289,18 +292,13 @@ fn lose_site_and_promote(guide: &Guide) -> Result<()> {
         ensure!(!running_containers()?.contains_key(&rebooted.name), "still running");
         Ok(())
     })?;
-    let started = Instant::now();
-    let output = guide.run("tripod center promote remote")?;
-    let advice = output.lines().find(|line| line.contains("use-context")).context("no context")?;
-    guide.sh(&format!("cp $KUBECONFIG copy; export KUBECONFIG=copy; {advice}"))?;
-    eventually_blocking(advice, TIMEOUT, || guide.sh("kubectl --kubeconfig copy get nodes"))?;
     let pods = eventually_blocking("the application runs in the remote center", TIMEOUT, || {
         let pods = guide.pods("remote")?;
         ensure!(pods.len() == REPLICAS && centers(&pods) == "r", "{pods:?}");
         Ok(pods)
     })?;
     check_service(guide, guide.find("curl -s 10.81.3.1:30080")?, &pods)?;
-    latency::report("all replicas answer after promote", started.elapsed());
+    latency::report("all replicas answer after a site loss", started.elapsed());
     guide.run("kubectl --context remote get pods")?;
     let running = running_containers()?;
     for Pod { name, .. } in before.iter().filter(|pod| pod.node.starts_with('r')) {

@@ -1,7 +1,9 @@
-//! Repeated site losses under load, each followed by a promotion and a failback on the same cluster.
+//! Repeated site losses under load, each followed by a promotion and a failback on the same cluster. In
+//! `automatic`, a tiebreaker takes the operator's place.
 //!
 //! `TRIPOD_SITE_LOSSES=50 cargo test --test system site_loss -- --nocapture` is the long run.
 
+mod automatic;
 mod client;
 mod deployment;
 mod load;
@@ -25,8 +27,8 @@ use tripod_test_support::{
 };
 
 use self::{
-    deployment::{Deployment, FIRST_SITE, REMOTE_SITE, VOTERS},
-    load::{Load, Write},
+    deployment::{Deployment, FIRST_SITE, Failover, REMOTE_SITE, VOTERS},
+    load::{Load, Write, Writer},
     verify::{Outcome, Timeline},
 };
 
@@ -36,6 +38,10 @@ const ROUNDS: u64 = 2;
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// Runs of `failback` that may fail, because a member on a busy machine can miss its timeout.
 const ATTEMPTS_MAX: usize = 3;
+/// Each member's writers. Their pauses leave CPU time for seven unoptimized members, but keep site writes
+/// in flight.
+const WRITERS: [Writer; 2] =
+    [(Some("quorum"), Duration::from_millis(40)), (Some("site"), Duration::from_millis(5))];
 const PROMOTE: &str = "promote remote --confirm beijing";
 
 /// What happens to one remote member when the first site is lost.
@@ -267,7 +273,7 @@ async fn run_rounds(deployment: &mut Deployment, rounds: u64, seed: u64) -> Resu
         let (started, faults) = (Instant::now(), Faults::choose(number, &mut random));
         eprintln!("site loss {number}: {faults:?}");
         let prefix = format!("round/{number:04}/");
-        let load = Load::start(deployment, &prefix);
+        let load = Load::start(deployment, &prefix, &WRITERS);
         let round = Round { deployment, load, faults, random: random.fork() };
         let context = || format!("seed {seed}, round {number}");
         let (writes, timeline) = round.run().await.with_context(context)?;
@@ -289,7 +295,7 @@ async fn site_writes_survive_repeated_site_losses() -> Result<()> {
     }
     let (seed, rounds) = (seed(), env_number("TRIPOD_SITE_LOSSES").unwrap_or(ROUNDS));
     eprintln!("site loss: TRIPOD_TEST_SEED={seed} TRIPOD_SITE_LOSSES={rounds}");
-    let mut deployment = Deployment::start()?;
+    let mut deployment = Deployment::start(Failover::ByOperator)?;
     let result = run_rounds(&mut deployment, rounds, seed).await;
     if result.is_err() {
         deployment.save_logs(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("site-loss"))?;

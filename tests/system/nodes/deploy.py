@@ -26,6 +26,7 @@ HERE = pathlib.Path(__file__).resolve().parent
 REPOSITORY = HERE.parents[2]
 TIMEOUT_S = 300
 P1, P2, D1, R1, R2, R3, NEW_D1, NEW_R3 = (f"10.81.{end}" for end in ("1.1", "1.2", "2.1", "3.1", "3.2", "3.3", "2.9", "3.9"))
+TIEBREAKER, NEW_TIEBREAKER = "10.81.4.1", "10.81.4.9"
 # Writes numbered keys through any member for at most 20 minutes, and prints the time of each that was acknowledged.
 WRITER = """
 import http.client, itertools, ssl, sys, time
@@ -176,12 +177,14 @@ APPLY = "tripod center apply city.yaml"
 def installs_on_empty_machines(lab):
     """A dry run and a refusal change nothing. Then one command installs a cluster, and a second one does nothing."""
     example = (REPOSITORY / "examples/three-center/city.yaml").read_text()
-    pathlib.Path("city.yaml").write_text(re.sub(r".*name: [pd]2,.*\n", "", example) + "durability: site\nkubernetes: true\n")
+    pathlib.Path("city.yaml").write_text(re.sub(r".*name: [pd]2,.*\n", "", example) + "kubernetes: true\n")
     edit(R1, "r1.lab.test")
     lab.boot(P1, D1, R1, R2)
     assert_contains(sh(APPLY, fails=True), f"r3 at {R3}: ssh:", "Nothing was changed")
     lab.boot(R3)
-    assert_contains(lab.operate(f"{APPLY} --dry-run"), f"install p1 on {P1}, for a new cluster")
+    assert_contains(sh(APPLY, fails=True), f"the tiebreaker at {TIEBREAKER}: ssh:", "Nothing was changed")
+    lab.boot(TIEBREAKER)
+    assert_contains(lab.operate(f"{APPLY} --dry-run"), f"1. install and start tiebreaker on {TIEBREAKER}", f"install p1 on {P1}, for a new cluster")
     assert_contains(sh(f"{APPLY} </dev/null", fails=True), "not confirmed")
     sh(f"test ! -e tripod-centers; test ! -e {P1}/root/var/lib/tripod")
     assert_contains(lab.operate(APPLY), "is healthy")
@@ -212,6 +215,40 @@ def units_confine_the_member_and_run_a_pod(lab):
 
 
 @check
+def tiebreaker_admits_only_members(lab):
+    """The tiebreaker has the record and no key of the cluster, and neither the cluster nor it admits the other's clients."""
+    assert_equal(lab.on(TIEBREAKER, "ls /var/lib/tripod; test ! -e /etc/tripod").split(), ["ca.pem", "data", "member-key.pem", "member.pem", "tripod.yaml"])
+    def get(holder, address):
+        files = f"tripod-centers/{holder}"
+        return f"curl -sSf -m 10 --cacert {files}/ca.pem --cert {files}/member.pem --key {files}/member-key.pem https://{address}"
+    assert_contains(sh(get("r2", f"{TIEBREAKER}:2379/kv/tripod/tiebreaker/city")), "inSync")
+    for holder in ("application", "browser", "client"):
+        assert_contains(sh(get(holder, f"{TIEBREAKER}:2379/version"), fails=True), "alert")
+    for port in (2379, 2380):
+        assert_contains(sh(get("tiebreaker", f"{P1}:{port}/version"), fails=True), "alert")
+
+
+@check
+def rotates_the_ca_and_moves_the_tiebreaker(lab):
+    """A rotation of the CA waits for the tiebreaker and restarts nothing. A lost one blocks no change, and another machine replaces it."""
+    starts = lab.starts(*lab.machines)
+    sh("tripod rotate ca trust")
+    assert_contains(sh("tripod rotate ca issue", fails=True), "tiebreaker does not trust the new CA")
+    for step in ("issue", "retire", "finish"):
+        assert_contains(sh(APPLY), "done: reload tiebreaker")
+        wait_for(lambda: sh(f"tripod rotate ca {step}"), f"the step {step}")
+    assert_equal(lab.starts(*lab.machines), starts)
+    sh(f"cp tripod-centers/application/ca.pem application.ca; {COPY_CERTIFICATE}")
+    lab.power_off(TIEBREAKER)
+    assert_contains(sh(f"{APPLY} --dry-run"), "Nothing to do", f"the tiebreaker at {TIEBREAKER} is left as it is")
+    lab.boot(TIEBREAKER, NEW_TIEBREAKER)
+    edit(TIEBREAKER, NEW_TIEBREAKER)
+    assert_contains(lab.operate(APPLY), "done: restart p1 (tiebreaker)", f"done: uninstall tiebreaker from {TIEBREAKER}", "is healthy")
+    assert_equal(lab.on(TIEBREAKER, "find /var/lib/tripod -name '*.pem'; ! pgrep -x tripod"), "")
+    lab.power_off(TIEBREAKER)
+
+
+@check
 def changes_members_without_restarts(lab):
     """A member is added, a machine replaced and an address changed, although the command is killed halfway."""
     lab.boot(P2, NEW_D1)
@@ -219,7 +256,7 @@ def changes_members_without_restarts(lab):
     edit(f"{P1} }}\n", f"{P1} }}\n      - {{ name: p2, address: {P2} }}\n")
     edit(D1, NEW_D1)
     edit(R3, NEW_R3)
-    starts = lab.starts(P1, R1, R2)
+    starts = lab.starts(P1, R1, R2, NEW_TIEBREAKER)
     first = subprocess.Popen(APPLY.split(), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     next(line for line in first.stdout if "move r3" in line)
     assert_contains(sh(APPLY, fails=True), "another apply has been running")
@@ -227,7 +264,7 @@ def changes_members_without_restarts(lab):
     next(line for line in first.stdout if "done: remove d1" in line)
     first.kill()
     assert_contains(lab.operate(APPLY), "done: make d1 a voter", "done: move r3")
-    assert_equal(lab.starts(P1, R1, R2), starts)
+    assert_equal(lab.starts(P1, R1, R2, NEW_TIEBREAKER), starts)
     assert_equal(lab.on(D1, "find /etc/tripod /var/lib/tripod -name '*key*' -o -name '*kubeconfig'; ! pgrep -x tripod"), "")
     lab.on(D1, "ls /var/lib/tripod/data/removed-*/member")
     lab.power_off(D1)
@@ -304,7 +341,7 @@ def repairs_from_a_moved_directory(lab):
 @check
 def replaces_a_lost_directory(lab):
     """The runbook gives the cluster a new CA without a restart, and a client writes after each of its steps."""
-    starts, setup = lab.starts(*lab.machines), f"host={P1} hosts='{P1} {P2} {NEW_D1} {R1} {R2} {NEW_R3}'"
+    starts, setup = lab.starts(*lab.machines), f"host={P1} hosts='{P1} {P2} {NEW_D1} {R1} {R2} {NEW_R3} {NEW_TIEBREAKER}'"
     sh("mv city.yaml lost.yaml")
     steps = re.findall(r"```sh\n(.*?)```", (REPOSITORY / "docs/runbooks/lost-directory.md").read_text(), re.DOTALL)
     for step, then in zip(steps, ["diff --ignore-blank-lines city.yaml lost.yaml", "cat new-ca.pem >> application.ca", COPY_CERTIFICATE, ""], strict=True):
@@ -363,4 +400,4 @@ def main(checks, short_checks, description):
 
 
 if __name__ == "__main__":
-    main(CHECKS, [*CHECKS[:2], switches_over_and_back], __doc__)
+    main(CHECKS, [*CHECKS[:3], switches_over_and_back], __doc__)

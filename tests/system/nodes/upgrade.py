@@ -22,7 +22,8 @@ from tools import assert_contains, assert_equal
 
 REPOSITORY = pathlib.Path(__file__).resolve().parents[3]
 PREVIOUS = REPOSITORY / "target/tools/commits/7fea23ad/tripod"
-FORMAT_VERSION = 6
+# That of the previous release, and of this build.
+FORMAT_VERSION, NEW_FORMAT_VERSION = 6, 7
 MACHINES = {"a": "192.168.77.1", "b": "192.168.77.2", "c": "192.168.77.3"}
 MANIFEST = f"""cluster: city
 kubernetes: true
@@ -125,14 +126,14 @@ class UpgradeLab(Lab):
         super().down()
 
 
-def wait_for_status(lab, upgraded):
+def wait_for_status(lab, upgraded, version=FORMAT_VERSION):
     """Waits until all members are safe to restart and those in `upgraded` run the new build. Returns the status."""
     def matching():
         status = json.loads(lab.operate("tripod center status --json"))
         members, upgrade = status["members"], status["upgrade"]
         found = (upgrade["clusterVersion"], [member["formatVersion"] for member in members], sorted(upgrade["safeToRestart"]),
                  {member["name"] for member in members if not member["buildVersion"].startswith("0.0.0+")})
-        if found != (FORMAT_VERSION, [FORMAT_VERSION] * 3, list(MACHINES), set(upgraded)):
+        if found != (version, [version] * 3, list(MACHINES), set(upgraded)):
             raise RuntimeError(json.dumps(status))
         return status
     return workloads.poll(matching, "the versions", TIMEOUT_S)
@@ -217,10 +218,10 @@ def version_is_held(lab):
 
 
 def upgrade_is_completed(lab):
-    """The last member is upgraded again, without the limit."""
+    """Without the limit, all members are upgraded and the cluster version rises."""
     for prefix in ("sed -i", "tripod center render", "roll_all"):
         lab.operate(runbook(prefix))
-    wait_for_status(lab, MACHINES)
+    wait_for_status(lab, MACHINES, NEW_FORMAT_VERSION)
     check_service(lab, "after")
 
 
@@ -246,7 +247,7 @@ def restore_keeps_containers(lab):
     lab.operate("\n".join(line for line in output.splitlines() if line.startswith("  ssh ")))
     for name in MACHINES:
         lab.join(name)
-    wait_for_status(lab, MACHINES)
+    wait_for_status(lab, MACHINES, NEW_FORMAT_VERSION)
     wait_for(lambda: lab.machines["b"].run("test", "-d", f"/proc/{later}", check=False).returncode, "the later pod to stop", TIMEOUT_S)
     check_pods(lab, "restored")
 

@@ -125,8 +125,8 @@ fn check_load_balancer(guide: &Guide) -> Result<()> {
 }
 
 fn lose_site(guide: &Guide) -> Result<()> {
+    eventually_blocking("a healthy cluster", TIMEOUT, || guide.sh("tripod center status"))?;
     guide.run("tripod center fail")?;
-    guide.run("tripod center promote")?;
     let pods = web_pods(guide, "remote", "r")?;
     check_responders(guide, guide.find(&format!("{CURL} ::10.81.3.1:"))?, &pods)?;
     check_responders(guide, &format!("curl -sS {}", ADDRESSES[2]), &pods)?;

@@ -7,7 +7,7 @@ use std::{
     io::Write as _,
     ops::Range,
     path::{Path, PathBuf},
-    process::Command,
+    process::{Child, Command},
 };
 
 use anyhow::{Context as _, Result};
@@ -27,7 +27,12 @@ use super::client::Dialer;
 const MEMBERS: [(&str, u8); 7] =
     [("p1", 1), ("p2", 2), ("d1", 3), ("d2", 4), ("r1", 9), ("r2", 10), ("r3", 11)];
 /// The addresses of namespaces 0 to 7.
-const FIRST_SITE_SUBNET: &str = "10.77.0.0/21";
+pub(super) const FIRST_SITE_SUBNET: &str = "10.77.0.0/21";
+/// Those of namespaces 8 to 15.
+pub(super) const REMOTE_SITE_SUBNET: &str = "10.77.8.0/21";
+/// The tiebreaker's namespace, and its address.
+const TIEBREAKER_NAMESPACE: u8 = 16;
+pub(super) const TIEBREAKER_ADDRESS: &str = "10.77.16.1";
 /// Indexes of the members of the first site.
 pub(super) const FIRST_SITE: Range<usize> = 0..4;
 /// Indexes of the members of the remote site.
@@ -36,6 +41,36 @@ pub(super) const REMOTE_SITE: Range<usize> = 4..7;
 pub(super) const VOTERS: Range<usize> = 0..5;
 /// Number of log lines per member that a failure prints.
 const LOG_LINES_MAX: usize = 20;
+
+/// Who decides that a site goes on without the other.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Failover {
+    /// The default durability is `quorum`, so `promote` needs no proof that the first site has stopped.
+    ByOperator,
+    ByTiebreaker,
+}
+
+/// Adds or deletes the router's rules that drop packets between two addresses or subnets.
+pub(super) fn blackhole(verb: &str, a: &str, b: &str) -> Result<()> {
+    for (from, to) in [(a, b), (b, a)] {
+        let rule = ["rule", verb, "pref", "100", "from", from, "to", to, "blackhole"];
+        run(Command::new("ip").args(rule))?;
+    }
+    Ok(())
+}
+
+/// The tiebreaker's process, which ends on drop.
+struct Tiebreaker {
+    process: Child,
+    _netns: NetNs,
+}
+
+impl Drop for Tiebreaker {
+    fn drop(&mut self) {
+        // An error means that the process has already exited.
+        let _ = self.process.kill().and_then(|()| self.process.wait());
+    }
+}
 
 /// The machine of one member.
 pub(super) struct Machine {
@@ -77,41 +112,48 @@ impl Machine {
         self.http.report().await.context(self.name)
     }
 
-    /// Adds or deletes the router's rules that drop packets between this member and the first site.
-    fn wan_rules(&self, verb: &str) -> Result<()> {
-        let address = self.netns.address().to_string();
-        for (from, to) in [(FIRST_SITE_SUBNET, address.as_str()), (&address, FIRST_SITE_SUBNET)] {
-            let rule = ["rule", verb, "pref", "100", "from", from, "to", to, "blackhole"];
-            run(Command::new("ip").args(rule))?;
-        }
-        Ok(())
-    }
-
     /// Drops all packets between this remote member and the first site.
     pub(super) fn cut_wan(&self) -> Result<()> {
-        self.wan_rules("add")
+        blackhole("add", FIRST_SITE_SUBNET, &self.netns.address().to_string())
     }
 
     pub(super) fn heal_wan(&self) -> Result<()> {
-        self.wan_rules("del")
+        blackhole("del", FIRST_SITE_SUBNET, &self.netns.address().to_string())
     }
 }
 
 /// All machines, and the operator's directory.
 pub(super) struct Deployment {
     pub(super) machines: Vec<Machine>,
+    tiebreaker: Option<Tiebreaker>,
     // Dropped last, because the disks are mounted under it.
     rendered: deployment::Deployment,
 }
 
 impl Deployment {
     /// Renders, installs and starts all members.
-    pub(super) fn start() -> Result<Self> {
+    pub(super) fn start(failover: Failover) -> Result<Self> {
         let namespaces = MEMBERS.iter().map(|(_, number)| NetNs::create(*number));
         let namespaces = namespaces.collect::<Result<Vec<_>>>()?;
-        let mut rendered = deployment::Deployment::render_to("deploy", manifest(&namespaces))?;
+        let mut manifest = manifest(&namespaces);
+        match failover {
+            Failover::ByOperator => manifest["durability"] = "quorum".into(),
+            Failover::ByTiebreaker => {
+                manifest["tiebreaker"] = json!({ "address": TIEBREAKER_ADDRESS })
+            }
+        }
+        let mut rendered = deployment::Deployment::render_to("deploy", manifest)?;
         let members = std::mem::take(&mut rendered.members);
-        let mut deployment = Self { machines: Vec::new(), rendered };
+        let mut deployment = Self { machines: Vec::new(), tiebreaker: None, rendered };
+        if failover == Failover::ByTiebreaker {
+            let netns = NetNs::create(TIEBREAKER_NAMESPACE)?;
+            let log = File::create(deployment.rendered.root().join("tiebreaker.log"))?;
+            let mut serve =
+                netns.wrap(&deployment.rendered.command("serve --config-file tripod.yaml"));
+            let process =
+                serve.current_dir(deployment.dir().join("tiebreaker")).stderr(log).spawn()?;
+            deployment.tiebreaker = Some(Tiebreaker { process, _netns: netns });
+        }
         let env = fs::read_to_string(deployment.dir().join("client/env"))?;
         for (((name, _), netns), mut member) in MEMBERS.into_iter().zip(namespaces).zip(members) {
             let disk = LoopDisk::create("xfs", &deployment.rendered.root().join(name))?;
@@ -172,8 +214,10 @@ impl Deployment {
     /// Prints the end of every log, and keeps the logs in `dir`.
     pub(super) fn save_logs(&self, dir: &Path) -> Result<()> {
         fs::create_dir_all(dir)?;
-        for name in self.machines.iter().map(|machine| machine.name).chain(["operator"]) {
-            // The operator may have run no command yet.
+        for name in
+            self.machines.iter().map(|machine| machine.name).chain(["operator", "tiebreaker"])
+        {
+            // The last two may not exist.
             let text = fs::read_to_string(self.rendered.root().join(format!("{name}.log")));
             let text = text.unwrap_or_default();
             let lines: Vec<&str> = text.lines().collect();

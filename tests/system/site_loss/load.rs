@@ -13,10 +13,9 @@ use tripod_test_support::{client::Client, wait::eventually};
 
 use super::{TIMEOUT, deployment::Deployment};
 
-/// Each writer's durability level and its pause between puts. The pauses leave CPU time for seven
-/// unoptimized members, but keep site writes in flight.
-const WRITERS: [(&str, Duration); 2] =
-    [("quorum", Duration::from_millis(40)), ("site", Duration::from_millis(5))];
+/// The durability that a writer requests, if any, and its pause between puts.
+pub(super) type Writer = (Option<&'static str>, Duration);
+
 /// Pause after a failed put.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -35,7 +34,7 @@ pub(super) struct Write {
     pub(super) acknowledged: Instant,
 }
 
-/// One `quorum` writer and one `site` writer per member. They stop on drop.
+/// The same writers on every member. They stop on drop.
 pub(super) struct Load {
     writes: Arc<Mutex<Vec<Write>>>,
     writers: JoinSet<()>,
@@ -43,11 +42,11 @@ pub(super) struct Load {
 
 impl Load {
     /// Starts to write keys under `prefix`.
-    pub(super) fn start(deployment: &Deployment, prefix: &str) -> Self {
+    pub(super) fn start(deployment: &Deployment, prefix: &str, writers: &[Writer]) -> Self {
         let mut load = Self { writes: Arc::default(), writers: JoinSet::new() };
         for (member, machine) in deployment.machines.iter().enumerate() {
-            for (level, pause) in WRITERS {
-                let prefix = format!("{prefix}{}/{level}/", machine.name);
+            for &(level, pause) in writers {
+                let prefix = format!("{prefix}{}/{}/", machine.name, level.unwrap_or("default"));
                 let (client, writes) = (machine.client.clone(), Arc::clone(&load.writes));
                 load.writers.spawn(async move {
                     for number in 0_u64.. {
@@ -82,14 +81,16 @@ impl Load {
     }
 }
 
-async fn put(client: &Client, member: usize, key: String, level: &str) -> Result<Write> {
+async fn put(client: &Client, member: usize, key: String, level: Option<&str>) -> Result<Write> {
     let put =
         pb::PutRequest { key: key.clone().into(), value: key.clone().into(), ..Default::default() };
     let mut request = tonic::Request::new(put);
-    request.metadata_mut().insert("tripod-durability", level.parse()?);
+    if let Some(level) = level {
+        request.metadata_mut().insert("tripod-durability", level.parse()?);
+    }
     let sent = Instant::now();
     let header = client.kv().put(request).await?.into_inner().header.context("missing header")?;
     let pb::ResponseHeader { cluster_id, revision, .. } = header;
-    let is_site = level == "site";
+    let is_site = level == Some("site");
     Ok(Write { key, member, is_site, cluster_id, revision, sent, acknowledged: Instant::now() })
 }

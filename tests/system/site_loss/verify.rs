@@ -130,7 +130,7 @@ async fn read(machine: &Machine, request: &pb::RangeRequest) -> Result<Vec<KeyVa
 }
 
 /// Returns the keys under `prefix`, after checking their values.
-async fn read_keys(deployment: &Deployment, prefix: &str) -> Result<BTreeSet<String>> {
+pub(super) async fn read_keys(deployment: &Deployment, prefix: &str) -> Result<BTreeSet<String>> {
     let pairs = read(&deployment.machines[0], &range_request(prefix)).await?;
     ensure!(pairs.iter().all(|pair| pair.key == pair.value), "a value differs from its put");
     Ok(pairs.iter().map(|pair| String::from_utf8_lossy(&pair.key).into_owned()).collect())
@@ -155,7 +155,7 @@ async fn read_report(deployment: &Deployment) -> Result<BTreeSet<(String, i64)>>
 }
 
 /// Compares the voters' hashes. Learners refuse that call, so their keys under `prefix` are read.
-async fn check_members_agree(deployment: &Deployment, prefix: &str) -> Result<()> {
+pub(super) async fn check_members_agree(deployment: &Deployment, prefix: &str) -> Result<()> {
     let machines = &deployment.machines;
     let revision = eventually("the revision", TIMEOUT, || machines[0].client.revision()).await?;
     let mut hashes = Vec::new();
