@@ -13,6 +13,7 @@ use crate::{
     centers::{
         member::history::{History, Sample},
         protocol::{ClusterReport, MemberReport, PeerContact, Phase},
+        rules::proof::Expected,
         status::{Assessment, Observation, Observations, assess},
     },
     service::{
@@ -103,7 +104,11 @@ fn observe_polled(recovery: &Recovery, cluster: ClusterReport) -> Observations {
     Observations {
         cluster: local.cluster.clone(),
         primary_site,
-        durability_settings: local.durability_settings.clone(),
+        durability: Expected {
+            policy: recovery.config.policy(),
+            settings: local.durability_settings.clone(),
+            is_spread: layout.is_spread,
+        },
         election_timeout_ms: local.election_timeout_ms,
         learners: recovery.learners(),
         members: members.collect(),
