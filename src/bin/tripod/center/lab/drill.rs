@@ -314,14 +314,15 @@ async fn restore(
     let (started, mut has_failed_back) = (Instant::now(), false);
     let advice =
         "the machines are restored, but the drill cannot fail back; run 'tripod center failback'";
-    while started.elapsed() < FAILBACK_TIMEOUT {
+    let mut deadline = started + FAILBACK_TIMEOUT;
+    while Instant::now() < deadline {
         let status = coordinator.status().await;
         let mut members = coordinator.manifest().members();
         let leader = members.find(|(_, member)| status.leader.as_ref() == Some(&member.name));
-        if status.promoted_site.is_some() {
+        if status.promoted_site.is_some() && !has_failed_back {
             let plan = coordinator.plan_failback(&[]).await.context(advice)?;
             Box::pin(plan.run()).await.context(advice)?;
-            has_failed_back = true;
+            (has_failed_back, deadline) = (true, Instant::now() + FAILBACK_TIMEOUT);
         } else if leader.is_some_and(|(center, _)| center.name == preferred) {
             return Ok((Some(started.elapsed()), has_failed_back));
         }
