@@ -19,7 +19,7 @@ trap '[ -z "$pid" ] || { kill -INT $pid; wait $pid || true; }; rm -rf "$dir"' EX
 
 # Prints requests per second for the given inter-site RTT in milliseconds.
 measure() {
-  { sed "s/between-sites: 30/between-sites: $1/" examples/three-center/city.yaml; echo 'tls: false'; } >"$dir/$1.yaml"
+  { sed "s/between-sites: 30/between-sites: $1/; /^tiebreaker:/d" examples/three-center/city.yaml; printf 'tls: false\ndurability: quorum\n'; } >"$dir/$1.yaml"
   rm -rf "$dir/members"
   "$binary" center up "$dir/$1.yaml" --dir "$dir/members" >"$dir/output" 2>&1 &
   pid=$!

@@ -18,7 +18,7 @@ ip link set lo up
 dir=$(mktemp -d)
 pid=
 trap '[ -z "$pid" ] || { kill -INT $pid; wait $pid || true; }; rm -rf "$dir"' EXIT
-{ cat examples/three-center/city.yaml; echo 'tls: false'; } >"$dir/city.yaml"
+{ grep -v '^tiebreaker:' examples/three-center/city.yaml; printf 'tls: false\ndurability: quorum\n'; } >"$dir/city.yaml"
 cd "$dir"
 
 # Runs a command until it succeeds, for at most five minutes.
