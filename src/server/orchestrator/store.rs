@@ -40,12 +40,11 @@ impl StoreClient {
         Self { client: client.with_durability(Durability::Quorum), quota_bytes }
     }
 
-    /// Returns a client with the `requested` durability, unless that is `quorum`.
-    fn waiting_for(&self, requested: Option<WriteDurability>) -> Option<Service> {
-        match requested {
-            Some(WriteDurability::Quorum) => None,
-            Some(WriteDurability::Site) => Some(self.client.with_durability(Durability::Site)),
-            None => Some(self.client.with_default_durability()),
+    /// Returns a client with `site` durability if that `is_requested`, or else with the default.
+    fn waiting(&self, is_requested: bool) -> Service {
+        match is_requested {
+            true => self.client.with_durability(Durability::Site),
+            false => self.client.with_default_durability(),
         }
     }
 }
@@ -97,7 +96,10 @@ impl Store for StoreClient {
         &self,
         requested: Option<WriteDurability>,
     ) -> Result<WriteDurability, StoreError> {
-        let Some(client) = self.waiting_for(requested) else { return Ok(WriteDurability::Quorum) };
+        if requested == Some(WriteDurability::Quorum) {
+            return Ok(WriteDurability::Quorum);
+        }
+        let client = self.waiting(requested.is_some());
         unwatched(|| client.operation_durability())
             .map(Into::into)
             .map_err(|error| to_store_error(&error))
@@ -105,11 +107,10 @@ impl Store for StoreClient {
 
     fn wait_for_remote_site(
         &self,
-        requested: Option<WriteDurability>,
+        is_requested: bool,
     ) -> BoxFuture<'static, Result<WriteDurability, StoreError>> {
-        let client = self.waiting_for(requested);
+        let client = self.waiting(is_requested);
         uninterrupted(async move {
-            let Some(client) = client else { return Ok(WriteDurability::Quorum) };
             let reached = client.confirm_applied(Durability::Site).await;
             reached.map(Into::into).map_err(|error| to_store_error(&error))
         })

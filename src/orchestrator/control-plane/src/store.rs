@@ -117,10 +117,10 @@ pub trait Store: Debug + Send + Sync {
     ) -> Result<WriteDurability, StoreError>;
 
     /// Waits until the remote site has everything that earlier calls wrote or read. Returns
-    /// [`WriteDurability::Quorum`] if the cluster goes on without it, and nothing else was `requested`.
+    /// [`WriteDurability::Quorum`] if the cluster goes on without it, unless `site` `is_requested`.
     fn wait_for_remote_site(
         &self,
-        requested: Option<WriteDurability>,
+        is_requested: bool,
     ) -> BoxFuture<'static, Result<WriteDurability, StoreError>>;
 }
 

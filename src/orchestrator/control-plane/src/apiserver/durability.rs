@@ -4,7 +4,11 @@ use hyper::Method;
 use tripod_kube_api::status::Status;
 
 use super::{ApiServer, RequestContext, target::Target};
-use crate::{authn::NODES_GROUP, registry::durability::implied_durability, store::WriteDurability};
+use crate::{
+    authn::NODES_GROUP,
+    registry::durability::{Required, implied_durability},
+    store::WriteDurability,
+};
 
 /// Request header that overrides the default, and response header of a confirmed write.
 pub(super) const HEADER: &str = "tripod-durability";
@@ -20,7 +24,7 @@ impl ApiServer {
         &self,
         target: &Target,
         ctx: &RequestContext,
-    ) -> Result<WriteDurability, Status> {
+    ) -> Result<Required, Status> {
         let is_review =
             target.resource.key_prefix.is_empty() && target.resource.builtin_kind() != "Binding";
         if [Method::GET, Method::HEAD].contains(&ctx.method)
@@ -28,7 +32,7 @@ impl ApiServer {
             || UNSTORED_SUBRESOURCES.contains(&target.subresource.as_str())
             || ctx.is_dry_run()?
         {
-            return Ok(WriteDurability::Quorum);
+            return Ok(Required::Quorum);
         }
         let requested = match ctx.headers.get(HEADER) {
             Some(value) => Some(parse(value.as_bytes())?),
@@ -37,7 +41,7 @@ impl ApiServer {
             }
             None => implied_durability(&target.resource, &target.subresource),
         };
-        self.registry.store().effective_durability(requested).map_err(|error| {
+        self.registry.required(requested).map_err(|error| {
             Status::unavailable(format!(
                 "{error}; with kubectl, write at quorum as a member of the group {QUORUM_GROUP} \
                  (--as-group)"

@@ -23,7 +23,28 @@ pub(crate) fn implied_durability(
         .then_some(WriteDurability::Quorum)
 }
 
+/// What a write must reach before it is acknowledged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Required {
+    Quorum,
+    /// The remote site, by the request or else by default.
+    Site {
+        is_requested: bool,
+    },
+}
+
 impl Registry {
+    /// Returns what a write with the `requested` durability must reach, or refuses it.
+    pub(crate) fn required(
+        &self,
+        requested: Option<WriteDurability>,
+    ) -> Result<Required, StoreError> {
+        Ok(match self.store.effective_durability(requested)? {
+            WriteDurability::Quorum => Required::Quorum,
+            WriteDurability::Site => Required::Site { is_requested: requested.is_some() },
+        })
+    }
+
     /// Returns a registry whose writes wait for `durability` instead of the configured default.
     /// The default does not apply to Leases, Events, Nodes, CSRs, bindings and status.
     #[must_use]
@@ -37,19 +58,19 @@ impl Registry {
         resource: &Resource,
         subresource: &str,
         dry_run: bool,
-    ) -> Result<WriteDurability, Status> {
+    ) -> Result<Required, Status> {
         if dry_run {
-            return Ok(WriteDurability::Quorum);
+            return Ok(Required::Quorum);
         }
         let requested = self.durability.or_else(|| implied_durability(resource, subresource));
-        Ok(self.store.effective_durability(requested)?)
+        Ok(self.required(requested)?)
     }
 
     /// Waits until the outcome of a write has the `required` durability. Returns the outcome and
     /// the level reached.
     pub(crate) async fn confirm<T>(
         &self,
-        required: WriteDurability,
+        required: Required,
         outcome: Result<T, Status>,
     ) -> Result<(T, WriteDurability), Status> {
         // A client that retries a create or delete takes these errors as success.
@@ -57,10 +78,10 @@ impl Registry {
             .as_ref()
             .err()
             .is_none_or(|error| error.is_already_exists() || error.is_not_found());
-        if required == WriteDurability::Quorum || !is_acknowledgment {
+        let (Required::Site { is_requested }, true) = (required, is_acknowledgment) else {
             return Ok((outcome?, WriteDurability::Quorum));
-        }
-        match self.store.wait_for_remote_site(self.durability).await {
+        };
+        match self.store.wait_for_remote_site(is_requested).await {
             Ok(reached) => Ok((outcome?, reached)),
             Err(error @ StoreError::Unconfirmed) => {
                 let result = outcome.err().map(|rejection| rejection.message);

@@ -100,7 +100,7 @@ impl Store for MemoryStore {
 
     fn wait_for_remote_site(
         &self,
-        _: Option<WriteDurability>,
+        _: bool,
     ) -> BoxFuture<'static, Result<WriteDurability, StoreError>> {
         Box::pin(ready(Err(StoreError::Unconfirmed)))
     }
