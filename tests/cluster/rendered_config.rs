@@ -28,7 +28,7 @@ fn manifests(subnet: u16) -> [Value; 6] {
         json!({ "tls": false, "kubernetes": true, "encryption": false, "durability": "quorum", "when-site-lost": "fall-back" }),
         json!({ "tls": false, "kubernetes": false, "durability": "site", "when-site-lost": "block" }),
         // A tiebreaker that is down must not keep the members from serving.
-        json!({ "tls": false, "tiebreaker": { "endpoints": [format!("http://127.{high}.{low}.5:2379")] } }),
+        json!({ "tls": false, "tiebreaker": { "endpoints": [format!("http://127.{high}.{low}.5:2379")], "ca-file": "/dev/null", "cert-file": "/dev/null", "key-file": "/dev/null", "user": "u", "password-file": "/dev/null" } }),
         json!({ "tls": false, "quota-backend-bytes": 1 << 30, "max-request-bytes": 4 << 20, "max-delete-keys": 1000, "auto-compaction-retention": "2h", "settings": { "lease-checkpoint": true, "socket-options": { "reuse-port": true } }, "memory-limit-bytes": 1 << 30, "durability": "site", "when-site-lost": "fail" }),
     ];
     options.map(|mut manifest| {
