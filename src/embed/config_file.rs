@@ -17,7 +17,9 @@ impl Builder {
     ///
     /// `dir` is the member's directory. Its data goes to `data` and its audit log to `audit` in it.
     /// Unless the manifest has `tls: false`, it must contain the rendered certificates, or
-    /// [`Builder::client_tls`] and [`Builder::peer_tls`] must replace them.
+    /// [`Builder::client_tls`] and [`Builder::peer_tls`] must replace them. A tiebreaker that Tripod
+    /// installs admits only certificates for `member.CLUSTER.tripod.invalid`. The files for an existing one
+    /// are read from the copies that `render` puts in `dir`.
     ///
     /// # Errors
     /// Fails if the manifest has no such member.

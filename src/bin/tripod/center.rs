@@ -32,7 +32,7 @@ use anyhow::Context as _;
 use tripod::centers::deploy::{lifetime::Lifetime, manifest::Manifest, plan::Plan, rendered};
 
 use self::lab::{control, drill, local_cluster};
-pub(crate) use self::status::StatusArgs;
+pub(crate) use self::{render::machines_in_order, status::StatusArgs};
 use super::{DEFAULT_DIR, EXIT_FAILURE, output, runtime};
 #[cfg(not(feature = "agent"))]
 use crate::kubernetes::fence;

@@ -45,7 +45,7 @@ pub enum TiebreakerState {
     InSync,
     /// It has let the primary site go on alone.
     Alone,
-    /// It has let the remote site take over, or an operator has.
+    /// The remote site takes over or has done so, by its grant or by an operator.
     Promoted,
     /// It has no record that counts, as after its restart or the cluster's first start.
     Void,
@@ -135,7 +135,7 @@ pub(super) fn assess(view: &View<'_>) -> Option<SitesAssessment> {
     let record = tiebreaker.map(|state| match state {
         TiebreakerState::InSync => "ready",
         TiebreakerState::Alone => "has let the primary site go on alone",
-        TiebreakerState::Promoted => "has recorded a promotion",
+        TiebreakerState::Promoted => "grants nothing more until the failback",
         TiebreakerState::Void => "has no valid record",
         TiebreakerState::Unusable => "unusable",
     });
@@ -153,6 +153,10 @@ pub(super) fn assess(view: &View<'_>) -> Option<SitesAssessment> {
 /// With one site, the result means nothing.
 pub(super) fn state(view: &View<'_>) -> SyncState {
     let expected = &view.observations.durability;
+    // The manifest may not have been applied yet.
+    let has_quorum = |report: &MemberReport| {
+        report.durability_settings.iter().any(|it| it == "default-durability: quorum")
+    };
     if view.leader.is_none() {
         SyncState::Unknown
     } else if view.promoted_site().is_some() {
@@ -163,7 +167,7 @@ pub(super) fn state(view: &View<'_>) -> SyncState {
         SyncState::RefusingWrites
     } else if view.has_alarm(AlarmKind::Alone) {
         SyncState::Alone
-    } else if expected.policy.default == Durability::Quorum {
+    } else if expected.policy.default == Durability::Quorum || view.own_reports().any(has_quorum) {
         SyncState::Quorum
     } else if view.has_alarm(AlarmKind::Remote) {
         // Below cluster version 7, it is the only record.

@@ -55,14 +55,17 @@ fn instructions(manifest: &Manifest, dir: &Path, move_aside: bool) -> String {
     let (dir, flag) =
         (crate::output::shell_quote(dir), if move_aside { " --move-aside" } else { "" });
     let (mut stop, mut start) = (Vec::new(), Vec::new());
-    for (_, member) in manifest.members() {
+    for member in crate::center::machines_in_order(manifest) {
         let (name, address) = (&member.name, member.address);
         let host = if address.is_ipv6() { format!("[{address}]") } else { address.to_string() };
-        stop.push(format!(
+        let copy = format!(
             "  ssh {address} rm -rf tripod-{name} && scp -r {dir}/{name} {host}:tripod-{name} && \
-             scp \"$(command -v tripod)\" {host}:tripod-{name}/ && \
-             ssh {address} sh tripod-{name}/{SCRIPT_FILE}{flag}"
-        ));
+             scp \"$(command -v tripod)\" {host}:tripod-{name}/"
+        );
+        stop.push(match manifest.is_tiebreaker(name) {
+            true => copy,
+            false => format!("{copy} && ssh {address} sh tripod-{name}/{SCRIPT_FILE}{flag}"),
+        });
         start.push(format!(
             "  ssh {address} sh tripod-{name}/{} --no-wait && ssh {address} rm -rf tripod-{name}",
             rendered::INSTALL_FILE

@@ -80,7 +80,7 @@ pub(super) async fn run(args: &ApplyArgs) -> anyhow::Result<()> {
          disks, or restore a backup. For a new cluster, use another --dir. Nothing was changed.",
         dir.display()
     );
-    let around = tiebreaker::plan(&manifest, &manifests, &machines).await?;
+    let around = tiebreaker::plan(&manifest, &manifests, applied.as_ref(), &machines).await?;
     let steps = around.update.iter().map(|it| &it.0).chain(&plan.steps);
     let steps: Vec<_> = steps.chain(around.removals.iter().map(|it| &it.0)).collect();
     output::print_line(&describe(&steps, &plan, &around));

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::ensure;
-use tripod::deployment::{Coordinator, DataLoss, MemberPlan, PromotionPlan, Proof};
+use tripod::deployment::{Coordinator, DataLoss, Doubt, MemberPlan, PromotionPlan, Proof};
 
 use super::deployment;
 use crate::output;
@@ -89,7 +89,7 @@ fn preview(coordinator: &Coordinator, plan: &PromotionPlan<'_>) -> String {
     };
     let site_writes = match (plan.shortfall(), plan.proof()) {
         (Some(shortfall), _) => format!("SOME MAY BE LOST: {shortfall}"),
-        (_, Err(doubt)) if doubt.can_be_vouched_for() => {
+        (_, Err(doubt)) if doubt.can_be_vouched_for() && doubt != Doubt::Settings => {
             format!("SOME MAY BE LOST unless {primary} is down and had not gone on alone: {doubt}")
         }
         (_, Err(doubt)) => format!("SOME MAY BE LOST: {doubt}"),

@@ -159,6 +159,14 @@ pub(super) fn durability_change(manifest: &Manifest, dir: &Path) -> Option<Strin
     })
 }
 
+/// Returns the tiebreaker, and then the members with the least preferred first. The primary site needs the
+/// remote one in order to start, and would be replaced by it if it stopped first.
+pub(crate) fn machines_in_order(manifest: &Manifest) -> impl Iterator<Item = &Member> {
+    let (mut members, order) = (manifest.members().collect::<Vec<_>>(), manifest.preference());
+    members.sort_by_key(|(center, _)| order.iter().rev().position(|name| *name == center.name));
+    manifest.tiebreaker_machine().into_iter().chain(members.into_iter().map(|it| it.1))
+}
+
 /// Returns deployment instructions for the operator.
 pub(super) fn instructions(manifest: &Manifest, dir: &Path) -> String {
     let mut text = format!(
@@ -176,11 +184,7 @@ pub(super) fn instructions(manifest: &Manifest, dir: &Path) -> String {
              ssh {address} rm -r tripod-{name}"
         )
     };
-    // Least preferred first: the primary site needs the remote one in order to start.
-    let (mut members, order) = (manifest.members().collect::<Vec<_>>(), manifest.preference());
-    members.sort_by_key(|(center, _)| order.iter().rev().position(|name| *name == center.name));
-    let machines = manifest.tiebreaker_machine().into_iter().chain(members.iter().map(|it| it.1));
-    text += &machines.map(line).collect::<Vec<_>>().join(" && \\\n");
+    text += &machines_in_order(manifest).map(line).collect::<Vec<_>>().join(" && \\\n");
     text + "\n" + &usage(manifest, dir)
 }
 

@@ -65,6 +65,13 @@ pub(super) fn member(name: String, address: &str, learner: bool) -> Member {
 }
 
 impl Member {
+    /// Returns whether `host`, as in a URL, is this machine's address or host name.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_at(&self, host: &str) -> bool {
+        host.parse() == Ok(self.address) || host.eq_ignore_ascii_case(&self.host())
+    }
+
     /// Returns the host name, or else the address: what the operator's `ssh` knows the machine as.
     #[must_use]
     pub fn host(&self) -> String {

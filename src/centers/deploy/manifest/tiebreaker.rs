@@ -157,10 +157,7 @@ impl Manifest {
             (tiebreaker, self.tiebreaker_files());
         let address = machine.as_ref().map(|it| it.address);
         let shares_machine = |member: &&Member| {
-            let is_own = |host: &str| {
-                host.parse() == Ok(member.address) || host.eq_ignore_ascii_case(&member.host())
-            };
-            address == Some(member.address) || endpoints.iter().any(|url| is_own(url.host()))
+            address == Some(member.address) || endpoints.iter().any(|url| member.is_at(url.host()))
         };
         if let Some(Member { name, .. }) = self.members().map(|it| it.1).find(shares_machine) {
             return Some(format!("that is the machine of member {name}; use one in neither site"));

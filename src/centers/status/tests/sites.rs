@@ -175,3 +175,10 @@ fn three_sites_need_a_promotion_only_once_two_are_gone() {
     assert_eq!(next.command, "tripod center promote remote");
     assert!(next.reason.contains("add --accept-data-loss"), "{next:?}");
 }
+
+#[test]
+fn sites_are_not_in_sync_before_the_members_have_the_new_default() {
+    let old = settings(Durability::Quorum, WhenSiteLost::Fail, "");
+    let observations = plain().edit("p2", |report| report.durability_settings.clone_from(&old));
+    assert_eq!(outlook(&observations).0, SyncState::Quorum);
+}

@@ -29,18 +29,24 @@ fn failed(step: &Step, reason: &str) -> anyhow::Error {
     anyhow!("apply is incomplete: cannot {step}: {reason}. Run it again to resume.")
 }
 
-/// `previous` are the earlier manifests, of which the members run the first.
+/// `previous` are the earlier manifests, of which the members run `applied`.
 pub(super) async fn plan(
     manifest: &Manifest,
     previous: &[Manifest],
+    applied: Option<&Manifest>,
     machines: &dyn Machines,
 ) -> anyhow::Result<TiebreakerPlan> {
     let (mut plan, mut former) = (TiebreakerPlan::default(), Vec::new());
     former.extend(previous.iter().filter_map(rendered::tiebreaker_member));
     former.dedup();
+    // One that Tripod has installed may now be named as an existing one.
+    let named: Vec<_> = manifest.tiebreaker.iter().flat_map(|it| &it.value.endpoints).collect();
+    let names = previous.iter().filter_map(Manifest::tiebreaker_machine);
+    for kept in names.filter(|it| named.iter().any(|url| it.is_at(url.host()))) {
+        former.retain(|it| !kept.is_at(it.client_url.host()));
+    }
     if let Some(member) = rendered::tiebreaker_member(manifest) {
-        let is_in_use =
-            previous.first().and_then(rendered::tiebreaker_member).as_ref() == Some(&member);
+        let is_in_use = applied.and_then(rendered::tiebreaker_member).as_ref() == Some(&member);
         let machine = inspect(machines, member).await;
         plan = TiebreakerPlan::new(manifest, &machine, is_in_use)
             .map_err(|reason| anyhow!("apply refused: {reason}. Nothing was changed."))?;
