@@ -59,8 +59,8 @@ pub enum Error {
     /// The REMOTE alarm is active, and the cluster does not go on alone or the request insists on `site`.
     #[error(
         "etcdserver: the remote site is not confirming writes (alarm REMOTE); nothing was \
-         changed; retry later or write with 'tripod-durability: quorum' (tripod ctl \
-         --durability quorum)"
+         changed; see 'tripod status'. A write with 'tripod-durability: quorum' (tripod ctl \
+         --durability quorum) succeeds, but is lost if that site has been promoted"
     )]
     RemoteSiteLost,
     /// Site durability was requested while the cluster runs on a promoted site.

@@ -87,7 +87,7 @@ pub struct Manifest {
     #[serde(skip)]
     pub when_site_lost: WhenSiteLost,
     /// A place in neither site, with which the loss of either one needs no operator.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "tiebreaker::section")]
     #[schemars(with = "Option<Tiebreaker>")]
     pub tiebreaker: Option<Spanned<Tiebreaker>>,
     /// Scheduled backups. `render` copies the S3 files from this machine to the members.

@@ -99,7 +99,7 @@ pub(super) fn unattested(view: &View<'_>) -> Vec<String> {
 pub(super) fn diverging(view: &View<'_>) -> Vec<String> {
     let diverging = view.reachable().filter(|(member, report)| {
         let is_rival = match member.state {
-            MemberState::StaleEpoch => true,
+            MemberState::StaleEpoch => !report.refuses_writes,
             MemberState::Foreign => view.leader.is_some() && !view.is_from_other_manifest(report),
             _ => false,
         };

@@ -127,6 +127,9 @@ pub(super) fn assess(view: &View<'_>) -> Option<SitesAssessment> {
     let sync = match state {
         SyncState::InSync => "in sync; a write is acknowledged once two sites have it",
         SyncState::Alone => "alone; writes are acknowledged without the remote site",
+        SyncState::RefusingWrites if tiebreaker.is_some() => {
+            "refusing writes and linearizable reads, for lack of the remote site"
+        }
         SyncState::RefusingWrites => "refusing writes, for lack of the remote site",
         SyncState::Promoted => "promoted; writes are acknowledged without the primary site",
         SyncState::Quorum => "at quorum; writes do not wait for the remote site",

@@ -227,14 +227,16 @@ impl FailbackPlan<'_> {
             cluster.act("clear the PROMOTED alarm", Action::CompleteFailback { epoch }).await?;
         }
         // The next loss of a site needs the tiebreaker's record. `status` reports if it stays missing.
-        let mut is_recorded = |leader: &MemberReport| {
-            Ok(leader
-                .tiebreaker
-                .iter()
-                .all(|it| it.grant == Some(Grant::InSync) || it.error.is_some()))
+        let mut is_recorded = |member: &MemberReport| {
+            let mut contact = member.tiebreaker.iter();
+            Ok(contact.all(|it| it.grant == Some(Grant::InSync) || it.error.is_some()))
         };
-        let recorded =
-            cluster.coordinator.wait_for(&cluster.leader.name, Goal::CatchUp, &mut is_recorded);
+        let (coordinator, reports) = (cluster.coordinator, &*reports);
+        let recorded = async {
+            for member in reports.iter().filter(|member| member.tiebreaker.is_some()) {
+                let _ = coordinator.wait_for(&member.name, Goal::CatchUp, &mut is_recorded).await;
+            }
+        };
         let _ = timeout(ATTEST_TIMEOUT, recorded).await;
         Ok(())
     }

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, de::Error as _};
 use tripod_common::durability::{Durability, Policy, WhenSiteLost};
 
-use super::{Manifest, ManifestError, Member, hosts, invalid};
+use super::{Manifest, ManifestError, Member, Spanned, hosts, invalid};
 use crate::{
     centers::{deploy::rendered, rules::durability::is_spread},
     config::{self, ConfigError, Urls},
@@ -40,6 +40,14 @@ pub struct Tiebreaker {
     pub user: Option<String>,
     /// A file with that user's password.
     pub password_file: Option<PathBuf>,
+}
+
+/// Reads the section. An empty one is invalid, and must not pass for none.
+pub(super) fn section<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Spanned<Tiebreaker>>, D::Error> {
+    let section = Spanned::<Option<Tiebreaker>>::deserialize(deserializer)?;
+    Ok(Some(Spanned::new(section.value.unwrap_or_default(), section.referenced, section.defined)))
 }
 
 fn machine<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Member>, D::Error> {
@@ -193,6 +201,8 @@ mod tests {
 
     #[test]
     fn rejects_invalid_tiebreaker_with_line_number() {
+        let error = Manifest::parse(&format!("{EXAMPLE}tiebreaker:\n")).unwrap_err();
+        assert!(error.message.contains("set either"), "{error}");
         let existing = "endpoints: ['https://t:2379']";
         for (keys, extra, want) in [
             ("", "", "set either"),
