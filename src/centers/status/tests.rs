@@ -379,7 +379,7 @@ fn old_epoch_with_a_leader_is_split_brain() {
     let assessment = check(&split, Health::SplitBrain, states, "systemctl stop tripod");
     assert_eq!(assessment.leader.as_deref(), Some("r1"), "the larger group is the stale one");
     let refusing = split.edit(PRIMARY, |report| report.refuses_writes = true);
-    check(&refusing, Health::Degraded, states, "systemctl stop tripod");
+    check(&refusing, Health::Degraded, states, "tripod center failback");
 }
 
 #[test]
