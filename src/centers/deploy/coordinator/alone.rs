@@ -1,15 +1,18 @@
 //! Lets a primary site that refuses writes go on without the remote site.
 
+use tokio::time::{Instant, sleep};
 use tripod_storage::command::AlarmKind;
 
 use super::{
-    Cause, Coordinator, Operation::GoAlone, REPORT_TIMEOUT, RecoveryError, cluster::Cluster,
+    Cause, Coordinator, Operation::GoAlone, POLL_INTERVAL, REPORT_TIMEOUT, RecoveryError,
+    cluster::Cluster,
 };
-use crate::centers::protocol::Action;
+use crate::centers::{member::durability::CONFIRM_TIMEOUT, protocol::Action};
 
 impl Coordinator {
     /// Has writes acknowledged without the remote site, until it has returned and caught up. They stop
-    /// without it if `when-site-lost` is `fail` or `block`, or if the tiebreaker is lost too.
+    /// without it if `when-site-lost` is `fail` or `block`, or if the tiebreaker is lost too. Waits a few seconds
+    /// for the leader to notice a recent loss.
     ///
     /// The caller asserts that the remote site is down, and has not been promoted. If it is promoted
     /// before it has caught up, those writes are lost.
@@ -18,8 +21,18 @@ impl Coordinator {
     /// Refuses if writes do not wait for the remote site, or if a reachable member or the tiebreaker knows
     /// of a promotion. Succeeds if the cluster is alone already.
     pub async fn go_alone(&self) -> Result<(), RecoveryError> {
-        let survey =
-            self.survey(&|_| Some(REPORT_TIMEOUT)).await.map_err(|it| GoAlone.refused(it))?;
+        let deadline = Instant::now() + CONFIRM_TIMEOUT + 3 * self.timing.0;
+        let survey = loop {
+            let is_last = Instant::now() >= deadline;
+            let survey = self.survey(&|_| Some(REPORT_TIMEOUT)).await;
+            let survey = survey.map_err(|cause| GoAlone.refused(cause))?;
+            let has_noticed = survey.leader().and_then(|leader| leader.raft.as_ref());
+            let has_noticed = has_noticed.is_some_and(|raft| raft.has_alarm(AlarmKind::Remote));
+            if has_noticed || is_last || survey.unreachable.is_empty() {
+                break survey;
+            }
+            sleep(POLL_INTERVAL).await;
+        };
         let not_ready =
             |reason: &str| GoAlone.refused_after(&survey, Cause::NotReady(reason.into()));
         let leader = survey.leader().ok_or_else(|| not_ready("the cluster has no leader"))?;
