@@ -181,6 +181,11 @@ fn writes_resume_after_the_command_to_go_on_alone() {
 }
 
 #[test]
+fn command_to_go_on_alone_waits_for_a_new_leader() {
+    simulate_with(1_015_001_114, &[]);
+}
+
+#[test]
 fn member_restarts_while_one_of_three_sites_is_lost() {
     simulate_with(1_015_000_018, &[]);
 }
