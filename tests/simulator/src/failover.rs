@@ -91,6 +91,10 @@ pub(crate) async fn run(random: &mut Random) {
             _ => overlap(&mut faults, random).await,
         }
         faults.end().await;
+        // `status` learns only from the members' next poll that the tiebreaker has just restarted.
+        if remaining > 0 && scenario().tiebreaker().is_some() {
+            os::sleep(2 * SECOND).await;
+        }
     }
 }
 
